@@ -39,6 +39,7 @@ from topology.families import registry as families
 from topology.registry import ComponentSpec
 
 STUCK_LOOK_S = 15.0
+STUCK_WAITS = (Wait.APP_NODES, Wait.MISSING_SITES)
 
 log = structlog.get_logger()
 
@@ -170,7 +171,7 @@ class CurrentLearning:
     def _is_stuck(self) -> bool:
         if self.learning is None:
             return False
-        return self.learning.progress.num_failures > 0 or self.learning.progress.wait.reason is Wait.APP_NODES
+        return self.learning.progress.num_failures > 0 or self.learning.progress.wait.reason in STUCK_WAITS
 
     def _note_new_data(self) -> None:
         self._parts.notices.end_columns()

@@ -79,6 +79,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "service": ("peer.cli.device.service:service", "Run a device as a service of this machine."),
         "pause": ("peer.cli.run:pause", "Pause training on a device."),
         "resume": ("peer.cli.run:resume", "Resume training after a pause."),
+        "continue": ("peer.cli.run:continue_", "Train on without the sites that a run waits for."),
         "open": ("peer.cli.status:open_", "Watch a swarm in the browser."),
         "top": ("peer.cli.status:top", "Watch a swarm in the terminal."),
         "curves": ("peer.cli.curves:curves", "Send live curves to TensorBoard, MLflow or W&B."),

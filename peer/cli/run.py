@@ -43,7 +43,7 @@ from peer.cli.terminal import (
     with_commands,
 )
 from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
-from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
+from peer.control.calls import CONTINUE, PAUSE, TICKET, Empty, PauseRequest, TicketMade
 from peer.control.client import NoDaemonError, NotListeningError
 from peer.core.admission.ticket import read_ticket
 from peer.errors import (
@@ -384,6 +384,18 @@ def pause(how_long: str, folder: Path) -> None:
 def resume(folder: Path) -> None:
     """Resume training on the device in DIR (default: here) after `murmuration pause`."""
     _set_pause(folder, PauseRequest(is_paused=False), "Training continues.")
+
+
+@click.command("continue")
+@folder_argument
+def continue_(folder: Path) -> None:
+    """End the wait for missing sites, at the device in DIR (default: here) and at all sites that it can reach.
+
+    Any site can do this, also for a job. The run does not wait for those sites again. If one of them misses over a
+    tenth of the run, the version is not ready.
+    """
+    sites = CONTINUE.send(peer_file_in(folder), Empty()).sites
+    click.echo(f"Training continues without {escape_unprintable(sites)}.")
 
 
 def _set_pause(folder: Path, request: PauseRequest, message: str) -> None:

@@ -98,6 +98,26 @@ def pace_of(settings: SharedSettings) -> Pace | None:
     return Pace(hops_of(settings), max_growth=growth, has_leaves=has_leaves, has_strides=has_strides)
 
 
+def waits_for_sites(settings: SharedSettings) -> bool:
+    """Return whether a script's loop waits for the sites that its run needs."""
+    return settings.rounds.needs != "none" and not why_no_wait(settings)
+
+
+def why_no_wait(settings: SharedSettings) -> str:
+    """Return why `rounds.needs` has no effect, or ""."""
+    rounds, task, protocol = settings.rounds, settings.task, settings.protocol
+    share = protocol.params.get("success_fraction", 1.0)
+    reasons = {
+        "only a script has a fixed number of epochs": task.name != SCRIPT_TASK,
+        "a Flower app has its own rule for missing clients": task.params.get("flower"),
+        "an attacker could stall a robust rule": Trait.TRUSTING not in rule_traits(settings.method),
+        f"rounds.quorum is {rounds.quorum:g}": rounds.quorum < 1 and traits_of(protocol.name).mixes_in_rounds,
+        f"protocol.success_fraction is {share:g}": share < 1,
+        "rounds.repeats is 0": not rounds.repeats,
+    }
+    return _first(reasons)
+
+
 def is_hidden(settings: SharedSettings) -> bool:
     """Return whether the sizes of the sites stay secret."""
     return not Disclosure.for_swarm(settings).allows(Source.SIZE)

@@ -5,7 +5,7 @@ from typing import Any
 
 from peer.config.changes import flat_settings
 from peer.config.components import SCRIPT_TASK
-from peer.config.features import features_of
+from peer.config.features import features_of, waits_for_sites
 from peer.config.protocols import ignored_by
 from peer.config.swarm_file import MethodSettings, SwarmFile
 
@@ -30,6 +30,8 @@ def settings_in_effect(swarm: SwarmFile, reported: Mapping[str, float] | None = 
     if reported is not None:
         unused |= {HELD_SQUARES, *(one.name for one in asked)} - reported.keys()
         settings |= {path: type(settings[path])(round(reported[path], 3)) for path in reported.keys() & settings.keys()}
+    if not waits_for_sites(swarm):
+        unused |= {"rounds.needs", "rounds.site_wait_s"}
     if not swarm.privacy.is_on:
         unused |= {path for path in settings if path.startswith("privacy.")}
     used = {path for path, value in settings.items() if value} - unused

@@ -616,6 +616,29 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 180.0
+    needs: Annotated[
+        Literal["none", "all", "enough"],
+        setting(
+            "The sites without which no round of a script ends. `all`: each site that has trained in this run. "
+            "`enough`: start_members of them. `none`: the others keep training through an outage. There is no wait "
+            "among more than 16 sites, under a robust rule, with a quorum below 1, or with repeats = 0.",
+            since="0.12.0",
+            change="at once",
+        ),
+    ] = "none"
+    site_wait_s: Annotated[
+        float,
+        setting(
+            "Longest wait for a needed site. The run then goes on, and no longer needs that site. 0: no limit.",
+            unit="s",
+            ge=0.0,
+            le=86_400 * 365,
+            larger="a longer outage costs time, and no accuracy",
+            smaller="the run ends sooner, and may forget a site's data",
+            since="0.12.0",
+            change="at once",
+        ),
+    ] = 3600.0
 
 
 class LimitSettings(Section, frozen=True, kw_only=True):

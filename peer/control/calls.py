@@ -248,6 +248,12 @@ class PauseResult(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str = ""
 
 
+class WaitEnded(msgspec.Struct, frozen=True, kw_only=True):
+    """The sites without which training goes on, in words."""
+
+    sites: str
+
+
 class FinishRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Whether voters that are offline lose their votes."""
 
@@ -283,6 +289,7 @@ VIEW: Call[Empty, View] = Call("GET", "/view", Empty, "peer.status.view:View")
 HISTORY: Call[Since, Points] = Call("POST", "/history", "peer.status.history:Since", "peer.status.history:Points")
 PAGE = Call("POST", "/page", Empty, PageAddress)
 PAUSE = Call("POST", "/pause", PauseRequest, PauseResult)
+CONTINUE = Call("POST", "/continue", Empty, WaitEnded)
 CHECKPOINT = Call("POST", "/checkpoint", Empty, Empty)  # returns when the current model is on disk
 
 PEERS = Call("GET", "/peers", Empty, PeerList)

@@ -262,8 +262,12 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
 
 def version_routes(versions: VersionService) -> Routes:
-    """Return the routes for the founders' orders about versions."""
+    """Return the routes for the founders' orders about versions, and for the end of a wait."""
     routes = Routes()
+
+    @routes.handle(calls.CONTINUE)
+    async def end_wait(_: Empty) -> calls.WaitEnded:
+        return calls.WaitEnded(sites=await versions.end_wait())
 
     @routes.handle(calls.FINISH)
     async def finish(request: calls.FinishRequest) -> VersionStatus:

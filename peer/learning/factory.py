@@ -11,7 +11,7 @@ import trio
 
 from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app, is_script
 from peer.config.disclosure import Disclosure
-from peer.config.features import features_of, hops_of, pace_of
+from peer.config.features import features_of, hops_of, pace_of, waits_for_sites
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
 from peer.config.sites import has_one_mean, is_trusting, site_rule
@@ -347,6 +347,8 @@ class LearningFactory:
         log = RoundLog(supervisor.progress, self._on_round)
         observers: list[Observer | None] = [weights, scores, app, pause, gate, log]
         gather: Gather = Overlap(supervisor, needs_pieces=not config.overlap).gather
+        if waits_for_sites(swarm):
+            gather = partial(gate.gather, gather)
         if remembers_sites(swarm):
             gather = ScriptRates(gather, supervisor.progress).gather
             observers.append(RateDrift())
@@ -402,7 +404,7 @@ class LearningFactory:
 
     def _plan_hops(self, hops: Hops | None, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
         assert hops is not None
-        return hops.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
+        return hops.plan(self._node.learners(), self._swarm.seed, self._identity.peer_id, hosts)
 
     def _expects_others(self) -> bool:
         """Return whether this device has met a member, or was given the address of one."""

@@ -17,14 +17,16 @@ import datetime
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import structlog
 import trio
 
 from peer.config.peer_file import WhenSettings
+from peer.core.run.needs import SitePause
 from peer.learning.conditions import MachineState, UnmetConditions, check_conditions, read_machine_state
-from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
 from peer.node.node import Node
 from peer.status.waiting import Wait, Waiting
 from peer.store.pause import Pause, PauseFile, clock_time
@@ -117,14 +119,20 @@ class TrainingPauses:
     async def _hold(self, supervisor: TrainerSupervisor) -> bool:
         self._held = supervisor
         self._news()
-        return await supervisor.suspend(self._over)
+        try:
+            return await supervisor.suspend(partial(self._over, supervisor.progress))
+        finally:
+            supervisor.progress.pause = None
 
-    async def _over(self) -> None:
+    async def _over(self, progress: LearningProgress) -> None:
         """Wait until the user's pause is over and all conditions have been met for `STEADY_S`."""
         while True:
             steady_at = self._unmet_at + STEADY_S
             if not self.wait and trio.current_time() >= steady_at:
                 return
+            is_paused = self.wait.reason is Wait.PAUSE
+            until_s = self._pause.until_s if self._pause and is_paused else None
+            progress.pause = SitePause(int(until_s or 0), has_condition=not is_paused)
             await self._next_change(steady_at if not self.wait else math.inf)
 
     async def _next_change(self, at_latest: float = math.inf) -> None:

@@ -5,7 +5,8 @@ protocol, versions ── note(fact) ──▶ RunOwner ── row of `peer.core
 versions, measuring ── note_judged() ──▶ the end of the script's process
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import NoReturn
 
 import trio
@@ -15,21 +16,16 @@ from peer.status.waiting import Wait, Waiting
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import Executor
 
-WAITS = {
-    Phase.AWAITING_RESTARTS: Wait.REPEATS,
-    Phase.FOLLOWING: Wait.OTHER_SCRIPTS,
-    Phase.AWAITING_LOST_SITES: Wait.LOST_SITES,
-}
-
-Guide = Callable[[Fact], tuple[Fact, str]]
-"""Gets the local facts. Returns those that follow from the members' loops, and the awaited sites in words."""
+Guide = Callable[[Fact], tuple[Fact, Waiting]]
+"""Gets the local facts. Returns those that follow from the members' loops, and the wait that goes with them."""
 
 
 class RunOwner:
     """Owns the run of `executor`. Only the task `run` calls `end_script(has_judged)`."""
 
     def __init__(self, executor: Executor, end_script: Callable[[bool], Awaitable[None]]) -> None:
-        self.guide: Guide = lambda _: (Fact.NONE, "")
+        self.guide: Guide = lambda _: (Fact.NONE, Waiting())
+        self.before_round: Callable[[], None] = lambda: None  # the loop is ready for its next local steps
         self.phase = Phase.TRAINING  # at the last `look` or `note`
         self.released = trio.Event()  # the phase has been "released"
         self._executor = executor
@@ -58,9 +54,20 @@ class RunOwner:
         """Ask the script and the members. Return the row that applies, and its wait."""
         ended = Fact.LOOP_HAS_ENDED
         self._local = self._local | ended if self.has_loop_ended else self._local & ~ended
-        self._of_members, awaited = self.guide(self._local)
+        self._of_members, waiting = self.guide(self._local)
         row = self._decide()
-        return row, Waiting(WAITS[row.phase], awaited) if row.phase in WAITS else Waiting()
+        if row.phase is Phase.FOLLOWING:
+            return row, Waiting(Wait.OTHER_SCRIPTS)
+        return row, waiting if row.phase in (Phase.AWAITING_SITES, Phase.AWAITING_RESTARTS) else Waiting()
+
+    @contextmanager
+    def guided_by(self, guide: Guide) -> Iterator[None]:
+        """Follow another guide before the first round, because the members' loops have not begun."""
+        usual, self.guide = self.guide, guide
+        try:
+            yield
+        finally:
+            self.guide = usual
 
     async def note_judged(self) -> None:
         """Record that no version needs this site's figures, in any phase. Return when the script has ended."""

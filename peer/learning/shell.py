@@ -12,7 +12,8 @@ saves a protocol's state before its messages leave.
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -21,14 +22,16 @@ from peer.admission.settings import ROUND
 from peer.core.interface import Core, Linked
 from peer.core.messages import FileRequest, Message, PeerId
 from peer.core.progress import ProgressMonitor
+from peer.core.run.phases import Fact, Start, fact_if
 from peer.identity import public_key_of
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
 from peer.node.node import Node
 from peer.state.schema import read
-from peer.status.waiting import Wait
+from peer.status.waiting import Wait, Waiting
 
 LOOK_S = 2.0  # between two checks whether other members have started to train
+SITES_LOOK_S = 0.25  # between two checks whether the sites of a run are present
 MEETING_S = 60.0  # a daemon has met all online members this long after its start
 
 
@@ -55,15 +58,30 @@ class LearningLoop(Protocol):
         """Before `run`, discard saved models and open exchanges, because a version has replaced the trainer's model."""
 
 
-async def wait_for_learners(node: Node, sites: Sites, number: int, progress: LearningProgress) -> None:
+async def wait_for_sites(supervisor: TrainerSupervisor, changed: Callable[[], Awaitable[None]] | None = None) -> None:
+    """Return when the phase of the run lets the next round start. `changed()` returns when it may be another one."""
+    while True:
+        row, waiting = supervisor.run.look()
+        if row.start is not Start.LATER:
+            return
+        supervisor.progress.wait_for(waiting.reason, waiting.detail)
+        await (trio.sleep(SITES_LOOK_S) if changed is None else changed())
+
+
+async def wait_for_learners(node: Node, sites: Sites, number: int, supervisor: TrainerSupervisor) -> None:
     """Wait until `number` members are ready to train, this one included, or until another member has started.
 
     The second condition keeps a new device from waiting for members that have left permanently.
     """
-    sites.publish(progress.samples)
-    while (ready := sites.num_ready()) + sites.num_excused() < number and not _has_begun(node):
-        progress.wait_for(Wait.MEMBERS, f"{ready} of {number}")
-        await sites.changed(LOOK_S)
+
+    def guide(_: Fact) -> tuple[Fact, Waiting]:
+        ready = sites.num_ready()
+        are_few = sites.needs_start_members and ready + sites.num_excused() < number and not _has_begun(node)
+        return fact_if(Fact.SITES_ARE_MISSING, are_few), Waiting(Wait.MEMBERS, f"{ready} of {number}")
+
+    sites.publish(supervisor.progress.samples)
+    with supervisor.run.guided_by(guide):
+        await wait_for_sites(supervisor, partial(sites.changed, LOOK_S))
 
 
 async def wait_before_merge(node: Node, number: int, started_at: float, progress: LearningProgress) -> None:
@@ -130,6 +148,9 @@ class CoreShell[C: Core](ABC):
 
     def set_starting(self, peers: Set[PeerId], now: float) -> None:  # noqa: B027  an optional hook
         """Do nothing, because not every core waits for members."""
+
+    def set_needed(self, peers: Set[PeerId], now: float) -> None:  # noqa: B027  an optional hook
+        """Do nothing, because only the protocol `rounds` keeps a round open."""
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         self.core.receive_message(message, sender, now)

@@ -49,6 +49,7 @@ class Sites:
         self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
         self.num_without_samples = 0  # members that were expected to train, but only measure
         self.others_only_measure = False  # there are other members, but none will ever send a model
+        self.needs_start_members = True  # until an operator ends the wait of the first round
         self.roll = Roll()
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately
@@ -175,7 +176,7 @@ class Sites:
 
     def others(self) -> Set[PeerId]:
         """Return the other online members that train."""
-        return set(self._node.membership.learners()) - {self._node.membership.own_id}
+        return set(self._node.learners()) - {self._node.membership.own_id}
 
     def lead(self, others: Set[PeerId], mates: Set[PeerId]) -> float:
         """Return by how much `others` would count more in a mix than this site and its `mates`. They may be offline."""
@@ -206,7 +207,7 @@ class Sites:
         node, state = self._node, self._node.state
         if state is not None and self._read_at != (state.changed, node.view_changed):
             self._read_at = state.changed, node.view_changed
-            documents = {peer: state.documents.entries(public_key_of(peer)) for peer in node.membership.learners()}
+            documents = {peer: state.documents.entries(public_key_of(peer)) for peer in node.learners()}
             found = {peer: samples_in(entries) for peer, entries in documents.items()}
             self._has_published_veto = any(NO_MOMENTUM in entries for entries in documents.values())
             self._published = {peer: rows for peer, rows in found.items() if rows is not None}

@@ -18,6 +18,7 @@ import trio
 
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
+from peer.core.run.needs import SitePause
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import NO_CAUSE, Cause, ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
@@ -79,6 +80,8 @@ class LearningProgress:
     has_version: bool = False  # all members, also new ones, continue from a version
     model_file: Path | None = None  # the swarm's newest model, if that is not the trainer's
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
+    trainer_round: int = 0  # the gossip step of the trainer's model, which a crash takes back
+    pause: SitePause | None = None
     num_breaks: int = 0  # how often the trainer was stopped for a pause
     on_done: Callable[[], None] = lambda: None  # when the state becomes "done"
 
@@ -109,7 +112,7 @@ class LearningProgress:
 
     def note_mixed(self, mixed: Mixed) -> None:
         """Record the figures of the model that a mix, a merge or a version has left."""
-        self.mixed = mixed
+        self.mixed, self.trainer_round = mixed, mixed.round
         self.accuracy = mixed.accuracy
         self.own_accuracy = mixed.own_accuracy
 
@@ -391,7 +394,7 @@ class TrainerSupervisor:
         if self.progress.opened is not None and opened.space != self.progress.opened.space:
             raise ConfigError("the model's layers have changed while this device was running; start it again")
         self._is_open = True
-        self.progress.opened = opened
+        self.progress.opened, self.progress.trainer_round = opened, opened.round
         self.progress.accuracy = opened.accuracy
         self.progress.own_accuracy = opened.own_accuracy
         if self._has_checkpoints:  # the previous trainer may have saved when it stopped

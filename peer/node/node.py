@@ -77,6 +77,9 @@ class ProtocolShell(Protocol):
     def set_starting(self, peers: Set[PeerId], now: float) -> None:
         """These linked members are starting now."""
 
+    def set_needed(self, peers: Set[PeerId], now: float) -> None:
+        """These sites stay in the graph while they are absent, and the open round waits for them."""
+
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Handle a message that belongs neither to membership nor to the shared state."""
 
@@ -141,6 +144,8 @@ class Node:
         self.excused = excused  # faults of members that cost only the model, and not the link
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
         self.starting: frozenset[PeerId] = frozenset()  # the linked members that are starting
+        self.needed: frozenset[PeerId] = frozenset()  # the sites without which no round ends
+        self.kept: frozenset[PeerId] = frozenset()  # those of them that stay in the graph while they are absent
         self.is_starting = False
         self.only_measures = False  # its trainer takes no step
         self._informed: set[PeerId] = set()  # the linked members that take this device for starting
@@ -196,6 +201,19 @@ class Node:
         """Switch to another graph family."""
         self._family = family
         self._graph_outdated.set()
+
+    def need(self, sites: frozenset[PeerId], *, keeps_graph: bool) -> None:
+        """Keep links to these sites. With `keeps_graph`, their absence changes no neighbour and no weight."""
+        kept = sites if keeps_graph else frozenset()
+        if (sites, kept) != (self.needed, self.kept):
+            self.needed, self.kept = sites, kept
+            self._recompute_neighbours()
+            self.flush()
+
+    def learners(self) -> list[PeerId]:
+        """Return the members of the graph: those that train, and those for which the open round waits."""
+        learners = self.membership.learners()
+        return sorted({*learners, *self.kept, self.membership.own_id}) if self.kept else learners
 
     def announce_training(self, trains: bool) -> None:
         """Report whether this device is in the graph. A site that only measures never is."""
@@ -375,7 +393,7 @@ class Node:
             self._want_links()
 
     def _recompute_neighbours(self) -> None:
-        learners = self.membership.learners()
+        learners = self.learners()
         own = self.membership.own_id
         neighbours: tuple[PeerId, ...] = ()
         if own in learners:
@@ -390,6 +408,7 @@ class Node:
         self._neighbours = neighbours
         if self._shell is not None:
             self._shell.set_neighbours(neighbours, trio.current_time())
+            self._shell.set_needed(self.kept, trio.current_time())
         self._want_links()
         self.view_changed.set()
         self.view_changed = trio.Event()
@@ -400,8 +419,9 @@ class Node:
         most = self.links.settings.max_links // 2
         neighbours = [peer for peer in self._neighbours if peer in members]
         expected = [peer for peer in self._expected if peer in members]
+        sites = [peer for peer in sorted(self.needed) if peer in members]
         needed = expected if self._needs_all_expected else neighbours
-        partners = list(dict.fromkeys([*needed, *neighbours, *expected]))[: max(most, len(needed))]
+        partners = list(dict.fromkeys([*needed, *neighbours, *expected, *sites]))[: max(most, len(needed))]
         lost = islice(self.membership.lost().items(), MAX_LOST_DIALED)
         wanted = {peer: members[peer].addresses for peer in partners}
         wanted |= {peer: record.addresses for peer, record in lost}

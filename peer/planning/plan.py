@@ -41,7 +41,7 @@ from peer.planning.hop_fits import with_small_tensors_exact
 from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
 from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, check_head, needed_of_task, recipe_for
-from peer.planning.script_fits import without_interval
+from peer.planning.script_fits import with_wait, without_interval
 from peer.planning.site_fits import with_choice
 from peer.planning.trial import try_task, wants_trial
 from peer.train.client.trial import Trial
@@ -123,6 +123,8 @@ class SwarmPlan:
             swarm = with_own_settings(fit_settings(swarm, trial), self.own_settings)
         if not self.is_settled and "rounds.interval_s" not in self.own_settings:
             swarm = without_interval(swarm)
+        if self.has_new_method and "rounds.needs" not in self.own_settings:
+            swarm = with_wait(swarm)
         if self._compares_rates and wants_trial(self.task) and (trial is None or trial.rate is None):
             notes += (UNTRIED_RATE,)
         if trial is not None and message_bytes(swarm, trial) > swarm.limits.model_max_bytes:  # as after further classes

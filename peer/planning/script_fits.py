@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from peer.config.components import is_script
 from peer.config.editions import NEWEST
+from peer.config.features import why_no_wait
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings, SwarmFile
 from peer.planning.method_fits import METHOD_FITS, steps_of_fit
@@ -40,6 +41,11 @@ def without_interval(swarm: SwarmFile) -> SwarmFile:
     if is_script(swarm) and waits_for_all and swarm.rounds.start_members > 1:
         return replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0))
     return swarm
+
+
+def with_wait(swarm: SwarmFile) -> SwarmFile:
+    """Let the loops wait for each site of their run, unless the settings rule that out."""
+    return swarm if why_no_wait(swarm) else replace(swarm, rounds=replace(swarm.rounds, needs="all"))
 
 
 def _step_for_script(step: ComponentSpec) -> ComponentSpec:

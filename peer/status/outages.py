@@ -10,6 +10,9 @@ from peer.quoting import listed
 
 UNKNOWN = "a lost site"
 JOINT_MODEL_NOTE = "It is the last model that all sites have trained, so it lacks all later rounds."
+EXPORT_ANYWAY = Advice("DIR", "DIR/jobs/NAME").within(
+    "To export this version all the same: `murmuration export {} -o model`."
+)
 
 
 def repeat_notes(courses: Mapping[str, Course], names: Mapping[int, str]) -> list[str]:
@@ -33,6 +36,11 @@ def outage_note(outages: Iterable[Outage], length: float, names: Mapping[int, st
         sites.setdefault(epochs, []).append(names.get(site, UNKNOWN))
     parts = sorted(f"{listed(sorted(set(at)))} in the epochs {epochs}" for epochs, at in sites.items())
     return f"Of {_epoch(length)} epochs, training has lacked {'; '.join(parts)}. {NEW_RUN}" if parts else ""
+
+
+def lost_note(names: Iterable[str]) -> str:
+    """Return the sentences about needed sites that have not returned."""
+    return f"Training has gone on without {listed(sorted(names))}. {NEW_RUN}"
 
 
 def joint_note(metric: str, scores: Mapping[str, float], cid: str) -> str:

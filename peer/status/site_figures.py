@@ -13,6 +13,7 @@ import msgspec
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.messages import Count, Word
 from peer.core.run.course import Course
+from peer.core.run.needs import FewMarks
 from peer.core.run.position import Steps
 from peer.core.sources import Source
 from peer.evaluation.histograms import (
@@ -132,6 +133,8 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     statistics_flaw: Annotated[Word, Source.HELD_OUT_SCORE] = ""  # a further key of `SCRIPT_FLAWS`, about BatchNorm
     first_step: Annotated[Count | None, Source.SIZE] = None  # `steps` when the training for this version began
     run_start: Annotated[Count, Source.PUBLIC] = 0  # as `ScriptRun.first_version`
+    released: Annotated[FewMarks, Source.PUBLIC] = frozenset()  # sites that the run has needed, and has gone on without
+    ended: Annotated[FewMarks, Source.PUBLIC] = frozenset()  # offline sites whose steps are all in the model
 
     @property
     def main(self) -> SetFigures | None:

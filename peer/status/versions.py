@@ -21,13 +21,14 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
     ready      the current version is on this device, and there is nothing new to learn
 """
 
-VersionFlaw = Literal["", "near chance", "far worse", "worse than alone", "swings", "diverged"]
+VersionFlaw = Literal["", "near chance", "far worse", "worse than alone", "swings", "diverged", "incomplete"]
 FLAWS = {
     "near chance": "is hardly better than guessing",
     "far worse": "is far worse than the sites' own models",
     "worse than alone": "is worse than training alone at every site",
     "swings": "comes from a training that swings",
     "diverged": "comes from a training that has diverged",
+    "incomplete": "is not ready, because its training has lacked a site",
 }
 CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
 INDEPENDENT_RUN = Advice("use jobs: `murmuration swarm new NEW_DIR --jobs`", "submit the job again").within(

@@ -30,6 +30,7 @@ class Wait(StrEnum):
     OTHER_SCRIPTS = "other_scripts"
     SLOWER_SCRIPTS = "slower_scripts"
     REPEATS = "repeats"
+    MISSING_SITES = "missing_sites"  # that the run needs
     LOST_SITES = "lost_sites"
     MERGE = "merge"
     NEWS = "news"  # the swarm rests after a version
@@ -61,7 +62,8 @@ SENTENCES = {
     Wait.OTHER_SCRIPTS: "the other devices, because its script has ended",
     Wait.SLOWER_SCRIPTS: "a slower site to reach the same epoch",
     Wait.REPEATS: "the scripts of {}, which start again at the epoch of the sites that were behind",
-    Wait.LOST_SITES: "{} before the script's last lines; a founder's `murmuration swarm finish` ends this wait",
+    Wait.MISSING_SITES: "{}; `murmuration continue` ends this wait",
+    Wait.LOST_SITES: "{} before the script's last lines; `murmuration continue` ends this wait",
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
     Wait.VERSION_TO_MEASURE: "a new version, because this site only measures",
@@ -83,3 +85,11 @@ class Waiting:
     @property
     def sentence(self) -> str:
         return SENTENCES[self.reason].format(self.detail)
+
+
+def minutes(duration_s: float) -> str:
+    """Return the length of a wait in words. They change at most once a minute."""
+    number = int(duration_s // 60)
+    if number >= 120:
+        return f"{number // 60} hours"
+    return f"{number} minute{'s' * (number != 1)}" if number else "less than a minute"

@@ -42,6 +42,7 @@ BEST_MODEL = "best so far"
 JOINT_MODEL = "last model of all sites"
 OPEN_CANDIDATES = "awaits a lost site"
 FIRST_WEIGHTS = "first weights"
+LAST_MIX_MODEL = "last mix"  # for a site that has started again
 POOLED_VALUES = "pooled values"  # see `peer.pooling.files`
 _OF_PROTOCOLS = (
     POINTED,
@@ -56,6 +57,7 @@ _OF_PROTOCOLS = (
     JOINT_MODEL,
     OPEN_CANDIDATES,
     FIRST_WEIGHTS,
+    LAST_MIX_MODEL,
     POOLED_VALUES,
 )
 _NEWEST = ": newest"

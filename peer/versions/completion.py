@@ -2,6 +2,7 @@
 
     the device cannot go on                  ─▶ a failure, at once
     too few members have come for the start  ─▶ wait for them ─▶ a failure
+    its loop waits for a needed site         ─▶ wait for it   ─▶ a failure
     it is idle, and too few members train    ─▶ wait for them ─▶ a failure
     it has the version, and its script ended ─▶ wait for the members that lack the version ─▶ the version decides
 
@@ -41,6 +42,7 @@ class LocalRun(NamedTuple):
     obstacle: RunEnd | None = None  # waiting does not remove it
     has_versions: bool = True
     awaits_start: bool = False  # too few members have been online for the first round
+    missing_sites: str = ""  # for which its loop waits
     is_idle: bool = False  # it has no local steps to do
     version: RunEnd | None = None  # the judgement of the version with which its training has ended
     is_script_running: bool = False  # without a version, its process may never end
@@ -122,6 +124,9 @@ def _outlook(survey: Survey, local: LocalRun, own_id: PeerId) -> Outlook | None:
         says = f"Training has not begun, because too few members have come within {duration(START_WAIT_S)}."
         end = RunEnd("failure", f"{says} All starting members must run at the same time.")
         return Outlook(end, START_WAIT_S, "the other starting members")
+    if local.missing_sites:
+        says = f"Training cannot go on without {local.missing_sites}. The same command resumes it."
+        return Outlook(RunEnd("failure", says), OFFLINE_WAIT_S, local.missing_sites)
     if needed := _needed_members(survey, local) - {own_id}:
         awaited = f"{names_of(survey, needed)} (offline, paused or failing)"
         return Outlook(RunEnd("failure", f"No version can be agreed without {awaited}."), OFFLINE_WAIT_S, awaited)

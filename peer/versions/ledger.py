@@ -2,7 +2,7 @@
 
 import functools
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import chain
 from pathlib import Path
 from statistics import median_high
@@ -13,9 +13,10 @@ import msgspec
 from peer.advice import advising
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import read_canonical
-from peer.core.marks import mark_of
+from peer.core.marks import mark_of, marks_of
 from peer.core.messages import Count, PeerId, decoded_in_threads
-from peer.core.run.outages import are_harmful, witnessed
+from peer.core.run.course import Outage
+from peer.core.run.outages import are_harmful, spans_by_site, witnessed
 from peer.core.run.roll import SavedRoll
 from peer.core.versions.lineage import base_of, continued_by, steps_in
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
@@ -24,7 +25,15 @@ from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
 from peer.status.metrics import MetricsTable, metrics_table
-from peer.status.outages import joint_note, missed_rounds_note, outage_note, repeat_notes
+from peer.status.outages import (
+    EXPORT_ANYWAY,
+    UNKNOWN,
+    joint_note,
+    lost_note,
+    missed_rounds_note,
+    outage_note,
+    repeat_notes,
+)
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
     MISSING_IDEAS,
@@ -253,9 +262,7 @@ class SavedVersions:
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
         flaws += [(one.name or short_id(one.peer), figures[one.peer].statistics_flaw) for one in sites]
-        courses = {peer: one.course for peer, one in figures.items() if one.course}
-        outages = list(chain.from_iterable(witnessed(courses).values()))
-        epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
+        outages, epochs = _outages_in(figures)
         rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])
         names = _names_by_mark(version)
         with advising(is_job=self._is_job):  # a site and its commands read a job's versions too
@@ -267,7 +274,27 @@ class SavedVersions:
             is_poor = self.flaw(version) or notes != flaw_notes(flaws)
             if remark and (is_poor or are_harmful(outages, rounds or epochs)):
                 notes = (*notes, remark, *self._notes_on_joint(version))
+            if lacking := self._lacking(version):
+                lost = [] if remark else [lost_note(names.get(site, UNKNOWN) for site in lacking)]
+                notes = (*notes, *lost, str(EXPORT_ANYWAY))
         return notes
+
+    def _lacking(self, version: Version) -> set[int]:
+        """Return the marks of the needed sites that have missed over a tenth of the run.
+
+        If the swarm hides the positions of the loops, these are the ones that the version was made without.
+        """
+        figures = self.figures(version)
+        released = {site for one in figures.values() for site in one.released}
+        outages, epochs = _outages_in(figures)
+        return released & spans_by_site(outages, epochs).keys() if epochs else released - marks_of(version.present)
+
+    def _is_partial(self, version: Version) -> bool:
+        """A site whose loop has ended is in the model, also if it was offline at the merge."""
+        standing = self.log.standing(version)
+        ended = {site for one in self.figures(version).values() for site in one.ended}
+        served = standing.served | {one.peer for one in version.contributors if mark_of(one.peer) in ended}
+        return standing._replace(served=served).is_partial
 
     def _notes_on_joint(self, version: Version) -> list[str]:
         """Name the last model of all sites, if only a lost site could have chosen it."""
@@ -335,7 +362,8 @@ class SavedVersions:
     def flaw(self, version: Version) -> VersionFlaw:
         """Return why a version is no success, or ""."""
         sites = list(self.figures(version).values())
-        return flaw_of(on_common_test(sites) or self.overall(version), sites)
+        flaw = flaw_of(on_common_test(sites) or self.overall(version), sites)
+        return flaw or ("incomplete" if self._lacking(version) else "")
 
     def numbered(self, number: int) -> Version:
         """Return a version. Raises `ConfigError` if there is none with this number."""
@@ -413,7 +441,7 @@ class SavedVersions:
             is_held_out=any(site.held_out for site in figures.values() if not median or site.main is median),
             is_current=version == self.current,
             is_rollback=version == self.current and self._is_rolled_back and version.number > 0,
-            is_partial=self.log.standing(version).is_partial,
+            is_partial=self._is_partial(version),
             is_median=median is not None,
             is_stored=self.path(version).exists(),
             common=common_figure(figures.values()),
@@ -436,6 +464,13 @@ class SavedVersions:
             for peer, name in names.items()
         ]
         return metrics_table(rows, has_further=bool(posted))
+
+
+def _outages_in(figures: Mapping[PeerId, SiteFigures]) -> tuple[list[Outage], float]:
+    """Return the outages that count, and the epochs of the run. These are 0 if no site has reported its course."""
+    courses = {peer: one.course for peer, one in figures.items() if one.course}
+    epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
+    return list(chain.from_iterable(witnessed(courses).values())), epochs
 
 
 def _names_by_mark(version: Version) -> dict[int, str]:

@@ -17,6 +17,7 @@ from peer.core.marks import mark_of, marks_of
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause
 from peer.core.run.course import Course
+from peer.core.run.needs import Needs
 from peer.core.versions.choice import (
     best_candidate,
     contributors,
@@ -298,12 +299,20 @@ class VersionMerge:
         """Add the outages and repeats of the local script, or the outages in the ledger."""
         if self._swarm.task.name != SCRIPT_TASK:
             return self._with_outages(figures)
+        figures = self._with_needs(figures)
         course, position = self._board.own.course, self._board.own.position
         if course is None or position is None or course.attempt != position.attempt:
             return figures
         epochs = position.at(self._learning.round).steps / position.epoch_steps
         shown = Course(repeats=course.repeats, outages=course.outages)
-        return replace(figures, course=shown, epochs=epochs) if shown != Course() else figures
+        return replace(figures, course=shown, epochs=epochs) if shown != Course() or figures.released else figures
+
+    def _with_needs(self, figures: SiteFigures) -> SiteFigures:
+        survey, own = self._board.survey(), self._board.own.needs or Needs()
+        needed = {peer: survey.posts[peer].needs for peer in survey.sites_in(own.sites)}
+        ended = marks_of(peer for peer, post in needed.items() if post and post.last_round is not None)
+        offline = marks_of(needed.keys() - survey.learners)
+        return replace(figures, released=own.released & marks_of(needed), ended=ended & offline - own.released)
 
     def _with_outages(self, figures: SiteFigures) -> SiteFigures:
         survey = self._board.survey()

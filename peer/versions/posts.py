@@ -24,6 +24,7 @@ from peer.core.messages import PeerId, PublicKey
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.run.course import Course
+from peer.core.run.needs import LastMix, Needs
 from peer.core.run.position import Position
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog
@@ -58,7 +59,7 @@ SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 BUFFERS = "buffers"
-POSITION, COURSE = "position", "course"
+POSITION, COURSE, NEEDS, LAST_MIX = "position", "course", "needs", "last-mix"
 POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
@@ -236,6 +237,8 @@ class PostBoard:
             buffers=_post(entries, BUFFERS, BufferChecksums),
             position=_post(entries, POSITION, Position),
             course=_post(entries, COURSE, Course),
+            needs=_post(entries, NEEDS, Needs),
+            last_mix=_post(entries, LAST_MIX, LastMix),
             pool=_post(entries, POOL, PoolPost),
             metrics=_post(entries, METRICS, SiteMetrics),
             curve=_post(entries, CURVE, LossCurve),

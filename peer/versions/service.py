@@ -99,7 +99,7 @@ class VersionService:
         self._stints = StintRecorder(device, self._board, self._files)
         self._layouts = LayoutSharing(device, self._board, self._saved)
         self._shared_state = state
-        self._position = PositionRelay(self._board, device.node)
+        self._position = PositionRelay(self._board, self._files, device.node)
         self._run = RunReporter(
             self._board, device.node, device.notices, self.status, awaits_failing=device.awaits_failing
         )
@@ -124,7 +124,8 @@ class VersionService:
             nursery.start_soon(self._board.wake_steps)
             nursery.start_soon(self._show_namesakes)
             if self._settings.genesis.task.name == SCRIPT_TASK:
-                nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
+                for post in (self._position.publish, self._position.publish_needs, self._position.answer_restarted):
+                    nursery.start_soon(self._retries.repeat, post, self._board.watcher(), PUBLISHING)
                 nursery.start_soon(self._layouts.run)
                 for compare in (self._position.compare_trained, self._position.name_outages, self._compare_buffers):
                     nursery.start_soon(self._retries.repeat, compare, self._board.changed, PUBLISHING)
@@ -155,7 +156,8 @@ class VersionService:
 
     async def until_done(self, status: Callable[[], Status], rule: EndRule | None = None) -> RunEnd:
         """Return when `rule` ends the run, by default as `--until-done` does. `status()` is that of the daemon."""
-        watcher = UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved)
+        missing = self._position.missing_names
+        watcher = UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved, missing)
         end = await watcher.wait(rule or Completion(self._board.own_id, trio.current_time()))
         with contextlib.suppress(StateError, StoreError):
             await self.metrics.collect()  # the last ones may just have arrived
@@ -252,6 +254,16 @@ class VersionService:
             await self._member_log.note_partners(self._board.survey())
 
     # Commands ---------------------------------------------------------------------------------------------------------
+
+    async def end_wait(self) -> str:
+        """Let the loop go on without the sites that it waits for, and return these in words. Raises `ConfigError`."""
+        if self._learning is not None and self._learning.progress.wait.reason is Wait.MEMBERS:
+            self._learning.sites.needs_start_members = False
+            return "the other starting members"
+        if not (names := self._position.end_wait()):
+            raise ConfigError("training waits for no site; `murmuration status` shows what it does")
+        await self._position.publish_needs()
+        return names
 
     async def finish(self, *, without_offline: bool = False) -> VersionStatus:
         """Order a version now, and return the state before that. Raises `ConfigError`, `StateError` or `StoreError`.

@@ -70,7 +70,7 @@ class CommonStart:
         await self._files.release(FIRST_WEIGHTS, keep=[start.digest])
         if start.digest == own.digest:
             await self._post(FirstWeights(start.digest))
-            await wait_for_learners(self._node, learning.sites, self._start_members, learning.progress)
+            await wait_for_learners(self._node, learning.sites, self._start_members, learning.supervisor)
         posts = [one.start for one in self._board.survey().posts.values() if one.start is not None]
         rounded = tuple(post.rounded for post in posts if post.model == start.digest)
         taken = await learning.supervisor.call(TakeHalfStart(start.path, rounded))

@@ -48,6 +48,7 @@ class UntilDone:
         notices: Notices,
         status: Callable[[], Status],
         saved: Callable[[], SavedVersions],
+        missing_sites: Callable[[], str],
     ) -> None:
         self._board = board
         self._run = run
@@ -55,6 +56,7 @@ class UntilDone:
         self._notices = notices
         self._status = status
         self._saved = saved
+        self._missing_sites = missing_sites
         self._is_script = board.settings.genesis.task.name == SCRIPT_TASK
         self._quiet_until = 0.0
 
@@ -78,6 +80,7 @@ class UntilDone:
         return LocalRun(
             obstacle=self._obstacle(status),
             awaits_start=status.wait_reason in (Wait.MEMBERS, Wait.POOL),
+            missing_sites=self._missing_sites() if status.wait_reason == Wait.MISSING_SITES else "",
             is_idle=has_stopped or status.wait_reason in IDLE_WAITS,
             version=self._judge(version, is_default=status.version.default is None) if version else None,
             is_script_running=script is not None and not (script.has_finished or script.failure),

@@ -160,6 +160,7 @@ class SnapshotDelivery:
     def link_up(self, peer: PeerId, gossip_step: int, now: float) -> None:
         was_linked = peer in self.linked
         self.linked.add(peer)
+        self._offer_earlier(peer)
         self._send_offers(self.offers.link_up(peer, now))
         if self._owed is None:
             return
@@ -186,6 +187,16 @@ class SnapshotDelivery:
         self._send_offers(self.offers.publish(manifest, now))
         if not is_final:
             self._seq = manifest.seq
+
+    def offer_again(self, peer: PeerId, gossip_step: int) -> None:
+        """Repeat the offers from that gossip step on, because a needed receiver may have lost them."""
+        if peer in self.offers.receivers():
+            self._send_offers([(peer, Offer(one)) for one in self.offers.kept() if one.round >= gossip_step])
+
+    def _offer_earlier(self, peer: PeerId) -> None:
+        """A needed receiver may still gather the gossip step before the newest one, and takes offers only in order."""
+        if peer in self.feeds.needed and peer in self.offers.receivers():
+            self._send_offers([(peer, Offer(one)) for one in self.offers.kept()[-2:-1]])
 
     def serve(self, request: FileRequest, sender: PeerId, unoffered: Manifest | None = None) -> None:
         """Answer a request. `unoffered` is the requested snapshot, if the caller keeps it without an `Offer`."""
@@ -270,7 +281,9 @@ class SnapshotDelivery:
         due = self._timers.due(now)
         if not due:
             return
-        self._send_offers([self.offers.send_offer(timed, now) for timed in due if isinstance(timed, OfferState)])
+        for receiver in (timed for timed in due if isinstance(timed, OfferState)):
+            self._offer_earlier(receiver.peer)
+            self._send_offers([self.offers.send_offer(receiver, now)])
         for feed in sorted((timed for timed in due if isinstance(timed, SnapshotFeed)), key=attrgetter("peer")):
             self.feeds.handle_timer(feed, now)
         self.feeds.grant_requests(now)

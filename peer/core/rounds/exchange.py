@@ -19,7 +19,7 @@ Snapshots up to `max_age_rounds` old are mixed. The weight of a missing one goes
 - In a round without an exchange, the caller calls `rest` instead of `publish`. The core still accepts offers.
 
 The simulator has a C version of this core, `netsim/virtual/native/exchange.c`. Both must make the same decisions.
-The C version knows no `max_wait_s`, `counts_rows` or `weighs_sides`, and no simulated peer is ever starting.
+The C version knows no `max_wait_s`, `counts_rows` or `weighs_sides`, and no simulated peer is ever starting or needed.
 """
 
 import enum
@@ -43,7 +43,7 @@ from peer.core.messages import (
 from peer.core.rounds.attendance import Attendance, CatchUp, Lead, Members, lead_in_sites
 from peer.core.rounds.delivery import SnapshotDelivery
 from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, ExchangeSchedule, InboxEntry, MixSlot, RoundReady
-from peer.core.rounds.stragglers import Stragglers
+from peer.core.rounds.stragglers import Overdue, Stragglers
 from peer.core.timers import UniformSource
 
 
@@ -88,6 +88,7 @@ class ExchangeCore:
         self.phase = _DONE if self.schedule.is_over(first_gossip_step) else _TRAINING
         self.closes_at: float | None = None  # while GATHERING: when to decide again whether the wait is over
         self.delivery.feeds.is_closed = self.phase is _DONE
+        self.delivery.feeds.open_step = first_gossip_step
         self.members = members
         self._next_gossip_step = first_gossip_step
         self._has_no_senders = False  # the graph of this gossip step gives the device none
@@ -99,6 +100,16 @@ class ExchangeCore:
     @property
     def neighbours(self) -> tuple[PeerId, ...]:
         return self.delivery.neighbours
+
+    @property
+    def needed(self) -> Set[PeerId]:
+        """The sites without which no gossip step ends."""
+        return self.delivery.feeds.needed
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the gathering waits for a needed site."""
+        return self.phase is _GATHERING and bool(self.lacking())
 
     @property
     def receivers(self) -> tuple[PeerId, ...]:
@@ -188,6 +199,16 @@ class ExchangeCore:
         """Replace the peers whose trainers cannot take part yet."""
         self.stragglers.starting = peers
         self.close_if_ready(now)
+
+    def set_needed(self, peers: Set[PeerId], now: float) -> None:
+        self.delivery.feeds.needed = peers
+        self.close_if_ready(now)
+
+    def continue_at(self, gossip_step: int) -> None:
+        """Go on to a later gossip step, whose first model the trainer has loaded. The phase must be TRAINING."""
+        self.require_phase(_TRAINING, "continue_at")
+        self.gossip_step = self.delivery.feeds.open_step = max(self.gossip_step, gossip_step)
+        self.note_restart()
 
     def note_restart(self) -> None:
         """Record that the local trainer starts again. The next gossip step that it publishes is its first one."""
@@ -280,11 +301,18 @@ class ExchangeCore:
             delivery.counts.requests_refused += 1
             delivery.feeds.fetch_failed(sender, message.request_id, now)
         elif isinstance(message, Working):
-            self.stragglers.note_report(sender, message.round, now)
+            self.note_report(sender, message.round, now)
         elif isinstance(message, Side):
             self.attendance.note_side(sender, message)
         elif not isinstance(message, SumMessage):  # its sender has switched to new settings first, or not yet
             self.events.append(Misbehaved(sender, "unexpected_message"))
+
+    def note_report(self, peer: PeerId, gossip_step: int, now: float) -> None:
+        """A needed peer that stays in a gossip step may have lost an offer, and would wait for it without an end."""
+        before = self.stragglers.reports.get(peer)
+        if peer in self.needed and (before is None or before.gossip_step == gossip_step):
+            self.delivery.offer_again(peer, gossip_step)
+        self.stragglers.note_report(peer, gossip_step, now)
 
     def messages_to_send(self, now: float) -> list[tuple[PeerId, Message]]:  # noqa: ARG002  a verb of every core
         return self.delivery.messages_to_send()
@@ -330,6 +358,13 @@ class ExchangeCore:
         """Return the neighbours for which this gossip step waits beyond its deadline."""
         return self.stragglers.awaited(self.gossip_step, now) if self.phase is _GATHERING else []
 
+    def lacking(self) -> list[PeerId]:
+        """Return the needed sites whose snapshots the gathering still lacks."""
+        return self.stragglers.lacking(self.gossip_step)
+
+    def overdue(self, now: float) -> Overdue:
+        return self.stragglers.overdue(self.lacking(), now) if self.phase is _GATHERING else Overdue()
+
     def gossip_step_of(self, peer: PeerId) -> int:
         """Return the newest gossip step that a neighbour is known to have begun, or -1."""
         manifest = self.last_checked(peer)
@@ -364,9 +399,13 @@ class ExchangeCore:
         if self.phase is not _GATHERING:
             return
         stragglers = self.stragglers
+        if self.delivery.feeds.needed and self.lacking():
+            self.closes_at = None
+            return
         needs_none = self._has_no_senders and bool(self.delivery.linked)
         met_quorum = needs_none or stragglers.has_quorum(self.gossip_step, now)
         if not met_quorum and now < stragglers.deadline:
+            self.closes_at = stragglers.deadline
             return
         slots = self.delivery.inbox.slots(self.neighbours, self.gossip_step, self.config, now)
         waits_until = now if met_quorum else stragglers.waits_until(self.gossip_step, now, has_slots=bool(slots))
@@ -385,7 +424,7 @@ class ExchangeCore:
             ahead = {peer for peer, step in steps.items() if step > in_reach} if keeps_model else set()
             slots = tuple(slot for slot in slots if slot.peer not in ahead | self.attendance.left_out)
         if self.config.weighs_sides:
-            met = {slot.peer for slot in slots} & self.delivery.linked
+            met = {slot.peer for slot in slots} & (self.delivery.linked | self.needed)
             self.note_attendance(met, set(self.neighbours) - met, catch_up)
         if self.config.weighs_sides and self.config.waits_for_all:
             self.attendance.late = {peer for peer, step in steps.items() if step < self.gossip_step}
@@ -407,7 +446,7 @@ class ExchangeCore:
 
     def begin_mixing(self, ready: RoundReady) -> None:
         """Emit `ready`, and keep its files until `mixed`."""
-        self._next_gossip_step = ready.next_gossip_step
+        self._next_gossip_step = self.delivery.feeds.open_step = ready.next_gossip_step
         self.delivery.pin(ready.slots)
         self.phase = _MIXING
         self.closes_at = None

@@ -8,6 +8,7 @@ Each neighbour has one `SnapshotFeed`, which moves through these states (`TRANSI
 
 A feed fetches one snapshot at a time. A later offer only replaces `SnapshotFeed.newest`, so a fast author costs no
 extra memory and a slow receiver skips to the newest snapshot. At most `max_requests` feeds are WANTED at once.
+The feed of a *needed* author skips no snapshot of the open gossip step, and never gives up the newest one.
 
 An author's `seq` only increases. A lower one is a replay and is ignored. Two snapshots with one `seq` are an
 equivocation and are reported.
@@ -106,6 +107,7 @@ class SnapshotFeed:
     state: FeedState = FeedState.IDLE
     newest: Manifest | None = None  # the newest offer
     newest_at: float = 0.0  # when it was first offered
+    previous: Manifest | None = None  # the offer that `newest` has replaced
     current: Manifest | None = None  # being fetched or checked
     current_at: float = 0.0
     taken_seq: int = -1  # of the last snapshot that was admitted, rejected or given up
@@ -204,7 +206,9 @@ class SnapshotFeeds:
         "_timers",
         "events",
         "is_closed",
+        "needed",
         "of",
+        "open_step",
         "queue",
     )
 
@@ -220,6 +224,8 @@ class SnapshotFeeds:
     ) -> None:
         self.of: dict[PeerId, SnapshotFeed] = {}
         self.is_closed = False  # stops new requests
+        self.needed: Set[PeerId] = frozenset()
+        self.open_step = 0  # the next gossip step to close
         self.queue: list[tuple[PeerId, Message]] = []
         self.events: list[ExchangeEvent] = []
         self._config = config
@@ -333,7 +339,7 @@ class SnapshotFeeds:
 
     def _take_offer(self, feed: SnapshotFeed, manifest: Manifest, now: float) -> None:
         if feed.newest is not manifest and feed.newest != manifest:
-            feed.newest = manifest
+            feed.previous, feed.newest = feed.newest, manifest
             feed.newest_at = now
         if manifest.seq > feed.taken_seq:
             self._fetch_newest(feed, now)
@@ -364,7 +370,7 @@ class SnapshotFeeds:
         feed.state = _AFTER_GRANT[feed.state]
         self._num_wanted += 1
         config = self._config
-        wanted = feed.newest
+        wanted = feed.previous if feed.peer in self.needed and self._lacks_previous(feed) else feed.newest
         assert wanted is not None
         if feed.current is not wanted:
             feed.current = wanted
@@ -375,6 +381,18 @@ class SnapshotFeeds:
         self._timers.set(feed, now + timeout_s)
         self._counts.requests_sent += 1
         self.queue.append((feed.peer, FileRequest(feed.last_id, wanted.sha256)))
+
+    def _lacks_previous(self, feed: SnapshotFeed) -> bool:
+        previous, newest = feed.previous, feed.newest
+        if previous is None or newest is None:
+            return False
+        return previous.seq > feed.taken_seq and previous.round == self.open_step < newest.round
+
+    def has_taken(self, peer: PeerId, gossip_step: int) -> bool:
+        """Return whether a snapshot of that gossip step or a later one was admitted or rejected."""
+        feed = self.of[peer]
+        offers = filter(None, (feed.previous, feed.newest))
+        return any(one.round >= gossip_step and one.seq <= feed.taken_seq for one in offers)
 
     def is_fetching(self, peer: PeerId) -> bool:
         feed = self.of.get(peer)
@@ -410,7 +428,7 @@ class SnapshotFeeds:
         self._num_wanted -= 1
         feed.attempts += 1
         self._counts.requests_failed += 1
-        if feed.attempts < self._config.max_attempts:
+        if feed.attempts < self._config.max_attempts or (feed.peer in self.needed and feed.current is feed.newest):
             feed.apply(_FAIL)
             self._timers.set(feed, now + self._config.fetch_retry.delay(feed.attempts - 1, self._rng))
         else:

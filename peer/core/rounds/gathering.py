@@ -105,6 +105,17 @@ class Gathering:
         asked = (self._asked.get(part) for _, part in self._due_parts(hop))
         return [peer for peer in asked if peer is not None and not self._has_arrived(peer)]
 
+    def lacking(self, hop: int) -> list[PeerId]:
+        """Return the needed members from which a sum of `hop` may still come."""
+        needed, linked = self._sources.delivery.feeds.needed, self._sources.delivery.linked
+        found: list[PeerId] = []
+        for part in self._plan.hops[hop] if needed and not self._catches_up else ():
+            if (source := self._asked.get(part)) is None:
+                found += [peer for peer in part.members if peer not in linked]
+            elif not self._has_arrived(source):
+                found.append(source)
+        return [peer for peer in found if peer in needed]
+
     def _due_parts(self, hop: int) -> list[tuple[int, Part[PeerId]]]:
         """Return the parts of the next mix, each with its hop."""
         return self._open_parts(hop) if self._catches_up else [(hop, part) for part in self._plan.hops[hop]]
@@ -124,6 +135,8 @@ class Gathering:
             for number, part in self._open_parts(hop):
                 self._waits_for(part, number, now)
         waits = [self._waits_for(part, number, now) for number, part in due]
+        if self.lacking(hop):
+            return min([self._repeats_at, *(until for until in waits if until > now)])
         if self._has_quorum(hop):
             return now
         if not self._asked:  # an isolated device must not run ahead

@@ -225,7 +225,7 @@ class HopCore(ExchangeCore):
                 self._note_request(SumRequest(self.gossip_step, 0) if is_outdated else request, sender)
 
     def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
-        self.stragglers.note_report(sender, report.round, now)
+        self.note_report(sender, report.round, now)
         if (
             self.phase is Phase.GATHERING
             and self.has_hops
@@ -244,6 +244,9 @@ class HopCore(ExchangeCore):
         if not self.has_hops:
             return super().awaited(now)
         return self._gathering.awaited(self.hop, now) if self.phase is Phase.GATHERING else []
+
+    def lacking(self) -> list[PeerId]:
+        return self._gathering.lacking(self.hop) if self.has_hops else super().lacking()
 
     # Serving ---------------------------------------------------------------------------------------------------------
 
@@ -285,7 +288,7 @@ class HopCore(ExchangeCore):
     def _next_catch_up(self, now: float) -> CatchUp | None:
         """Return how to catch up, if other peers are ahead of the present gathering."""
         current = max(self.gossip_step, self._gathering.gossip_step)
-        has_served = self.hop > 0 or self._served_in == self.gossip_step
+        has_served = self.hop > 0 or self._served_in == self.gossip_step or bool(self.needed)  # perhaps before a crash
         in_reach = current + (has_served or self._is_catching_up)  # others may end this round first
         if self.stragglers.latest <= in_reach:
             return None

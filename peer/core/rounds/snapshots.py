@@ -359,6 +359,10 @@ class Offers:
                 outgoing.append(self.send_offer(receiver, now))
         return outgoing
 
+    def kept(self) -> tuple[Manifest, ...]:
+        """Return the snapshots that can be requested, oldest first."""
+        return self._published[::-1]
+
     def withdraw(self) -> None:
         """Forget the published snapshots, so that later receivers are not offered them. There must be no receivers."""
         self._published = ()

@@ -20,11 +20,15 @@ or for one that is over `max_age_rounds` behind and will skip them. If all neigh
 is the first gossip step of the local trainer, unless another member has gone on without it. So members that start
 together wait for each other.
 
+*Need.* None of this applies to the sites that a script's run needs (`peer.core.run.needs`). A gossip step stays open
+until it has their snapshots, also if they are offline.
+
 A check of the quorum costs O(neighbours).
 """
 
 import math
 from collections.abc import Callable, Sequence, Set
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,6 +49,13 @@ class Report(msgspec.Struct, frozen=True):
 
     gossip_step: int
     valid_until: float
+
+
+class Overdue(NamedTuple):
+    """Needed peers that report no work, and those for which a gossip step has waited `max_wait_s`."""
+
+    silent: Sequence[PeerId] = ()
+    late: Sequence[PeerId] = ()
 
 
 class Stragglers:
@@ -151,6 +162,23 @@ class Stragglers:
         offer = self._delivery.feeds.of[peer].newest
         return math.inf if offer is None else offer.samples
 
+    # Needed sites ----------------------------------------------------------------------------------------------------
+
+    def lacking(self, gossip_step: int) -> list[PeerId]:
+        """Return the needed neighbours whose snapshots a gossip step still waits for."""
+        feeds, inbox = self._delivery.feeds, self._delivery.inbox
+        needed = (peer for peer in self._delivery.neighbours if peer in feeds.needed)
+        late = (peer for peer in needed if not inbox.is_fresh(peer, gossip_step))
+        return [peer for peer in late if not feeds.has_taken(peer, gossip_step)]
+
+    def overdue(self, lacking: Sequence[PeerId], now: float) -> Overdue:
+        """Return those of these peers that the usual wait would leave out."""
+        if now < self.deadline:
+            return Overdue()
+        coming = self.reported_steps(now).keys() | set(filter(self._delivery.feeds.is_fetching, lacking))
+        is_late = now >= self._began_at + self._config.max_wait_s
+        return Overdue([peer for peer in lacking if peer not in coming], lacking if is_late else ())
+
     # The wait of a gossip step ---------------------------------------------------------------------------------------
 
     def waits_until(self, gossip_step: int, now: float, *, has_slots: bool) -> float:
@@ -191,6 +219,8 @@ class Stragglers:
     def sum_offered_by(self, peer: PeerId, gossip_step: int) -> float:
         """Return how long to wait until a source offers its sum. It is -inf if the source is not worth a request."""
         config = self._config
+        if peer in self._delivery.feeds.needed and peer in self._delivery.linked:
+            return math.inf
         if peer not in self._delivery.linked or peer in self._idle or self.skips(peer, gossip_step):
             return -math.inf
         report = self.reports.get(peer)

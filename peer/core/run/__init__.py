@@ -2,6 +2,7 @@
 
 phases.py    the table of phases, which decides the position, the waits and the end
 run.py       gives that table the facts that follow from the members' posts, and the script its directions
+needs.py     the sites without which no round ends, and the wait for them
 roll.py      the record of the rounds in which each site was online, was mixed and had steps
 steering.py  how the local script answers a call, and when it calls the others
 stages.py    whether a member's loop is over

@@ -104,7 +104,7 @@ class LostWait(NamedTuple):
 
 
 class LostSites:
-    """The wait of a script's last lines, which begins at `now`."""
+    """The wait of a script's last lines for sites that the run does not need. It begins at `now`."""
 
     def __init__(self, now: float) -> None:
         self._began_at = now
@@ -118,7 +118,7 @@ class LostSites:
         absent = loops.shares.keys() - loops.online if loops.lacking is None else loops.lacking
         self._lost |= absent
         absent = absent | (self._lost & loops.positions.keys() & loops.shares.keys())
-        awaited = {peer for peer in absent - loops.failing if not loops.is_over(peer)}
+        awaited = {peer for peer in absent - loops.failing - loops.released if not loops.is_over(peer)}
         share = math.fsum(loops.marked(awaited).values())
         limit_s = loops.last_wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
         return LostWait(awaited, limit_s) if share >= FIFTH and now < self._began_at + limit_s else None

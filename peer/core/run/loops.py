@@ -14,6 +14,7 @@ from functools import cached_property
 from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.run.course import Call
+from peer.core.run.needs import Need
 from peer.core.run.position import COMMON_PASS, Position, median_position
 from peer.core.run.roll import FIFTH
 from peer.core.run.stages import LoopStage, PostedLoops
@@ -51,6 +52,9 @@ class Loops(PostedLoops):
     total_rounds: int = 0
     last_wait_s: float = 0.0  # of the last lines, for lost sites
     has_lockstep: bool = False
+    has_common_rounds: bool = True
+    need: Need = field(default_factory=Need)
+    released: Set[PeerId] = frozenset()  # the sites whose wait has expired, or was ended
 
     def share_of(self, sites: Iterable[PeerId]) -> float:
         return math.fsum(self.shares.get(peer, 0.0) for peer in set(sites))

@@ -1,12 +1,13 @@
 """The phases of a script's run. One table decides its position, its waits and its end. It does no I/O.
 
-    training ─▶ following ─▶ awaiting lost sites ─▶ awaiting the version ─▶ released
-       ▲            │                │
-       │            ▼                ▼
-    settling ◀─ retracing ◀──── going back
+    training ─▶ following ─▶ awaiting the version ─▶ released
+       ▲            │
+       │            ▼
+    settling ◀─ going back, and retracing
 
-The phase is the first row of `PHASES` whose facts all hold in the `Situation`. A trainer that is no script is
-training until its rounds are over, and is then released.
+The run is *awaiting sites* before its first round, in each round that lacks a needed site (`needs.py`), and before
+its last lines. The phase is the first row of `PHASES` whose facts all hold in the `Situation`. A trainer that is no
+script is training until its rounds are over, and is then released.
 """
 
 from collections.abc import Set
@@ -27,13 +28,13 @@ class Fact(Flag):
     MODELS_DIFFER = auto()  # or a neighbour still trains (`closing.py`)
     # The versions
     NEEDS_VERSION = auto()  # the last mix may be worse than the next version, or differs between the sites
-    # The members' loops (`steering.py`, `closing.py`)
+    # The members' loops (`steering.py`, `needs.py`, `closing.py`)
     IS_IN_OLD_ROUND = auto()  # the script is far behind, and can call only from the swarm's round
     IS_AHEAD = auto()  # of the call that it follows
     HAS_GONE_BACK = auto()  # and has not yet trained there
     CALL_IS_NEW = auto()  # it has not settled, or has only just
     OTHERS_RESTART = auto()
-    SITES_ARE_LOST = auto()
+    SITES_ARE_MISSING = auto()
     ALL_HAVE_ENDED = auto()  # the loops of all online sites; it decides only when a closing round is due
 
 
@@ -65,6 +66,7 @@ class Start(Enum):
 class Phase(Enum):
     """How far the run is at this site."""
 
+    AWAITING_SITES = "awaiting sites"
     CATCHING_UP = "catching up"
     TRAINING = "training"
     GOING_BACK = "going back"
@@ -72,7 +74,6 @@ class Phase(Enum):
     AWAITING_RESTARTS = "awaiting restarts"
     SETTLING = "settling"
     FOLLOWING = "following"
-    AWAITING_LOST_SITES = "awaiting lost sites"
     AWAITING_VERSION = "awaiting the version"
     RELEASED = "released"  # the script gets the final model, and runs its last lines
 
@@ -91,8 +92,8 @@ PHASES = (
     Row(Phase.AWAITING_VERSION, Fact.ROUNDS_ARE_OVER | Fact.NEEDS_VERSION, Place.SWARM, Start.WITH_NEIGHBOURS),
     Row(Phase.RELEASED, Fact.ROUNDS_ARE_OVER, Place.SWARM, Start.WITH_NEIGHBOURS),
     Row(Phase.GOING_BACK, Fact.IS_AHEAD, Place.GOAL, Start.AT_ONCE),
+    Row(Phase.AWAITING_SITES, Fact.SITES_ARE_MISSING, Place.SWARM, Start.LATER),
     Row(Phase.FOLLOWING, _ENDED | Fact.MODELS_DIFFER, Place.SWARM, Start.WITH_NEIGHBOURS),
-    Row(Phase.AWAITING_LOST_SITES, _ENDED | Fact.SITES_ARE_LOST, Place.SWARM, Start.WITH_NEIGHBOURS),
     Row(Phase.AWAITING_VERSION, _ENDED | Fact.NEEDS_VERSION, Place.SWARM, Start.WITH_NEIGHBOURS),
     Row(Phase.RELEASED, _ENDED, Place.SWARM, Start.WITH_NEIGHBOURS),
     Row(Phase.CATCHING_UP, Fact.IS_IN_OLD_ROUND, Place.OWN, Start.AS_USUAL),

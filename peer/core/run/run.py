@@ -49,8 +49,9 @@ class Run:
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
         """Return the directions for the script's next request. Call this also after each new post."""
+        directions = self._steer(loops, loop, now).directions
         return replace(
-            self._steer(loops, loop, now).directions,
+            self._without_skips(directions, loops) if loop.is_awaited else directions,
             keeps_waypoint=self._keeps_waypoint(loops, now),
             may_repeat=bool(loops.most_repeats),
             typical_epoch=typical_epoch(loops.positions.values()),
@@ -59,17 +60,30 @@ class Run:
     def situation(self, loops: Loops, loop: LocalLoop, local: Fact, now: float) -> Situation:
         """Return the facts that follow from the members' loops, given the `local` ones."""
         situation = self._steer(loops, loop, now)
+        situation = situation._replace(facts=situation.facts | fact_if(Fact.SITES_ARE_MISSING, loops.need.missing))
         if Fact.LOOP_HAS_ENDED not in local:
             self._lost = None
             return situation
         all_have_ended = all(map(loops.is_over, loops.online))
         situation = situation._replace(facts=situation.facts | fact_if(Fact.ALL_HAVE_ENDED, all_have_ended))
-        if Fact.MODELS_DIFFER in local or self.course.is_finished:
+        if Fact.MODELS_DIFFER in local or self.course.is_finished or loops.need.missing:
             return situation
         self._lost = self._lost or LostSites(now)
         if (wait := self._lost.wait(loops, now)) is None:
             return situation
-        return situation._replace(facts=situation.facts | Fact.SITES_ARE_LOST, awaited=wait.sites, limit_s=wait.limit_s)
+        facts = situation.facts | Fact.SITES_ARE_MISSING
+        return situation._replace(facts=facts, awaited=wait.sites, limit_s=wait.limit_s)
+
+    def _without_skips(self, directions: Directions, loops: Loops) -> Directions:
+        """Return the directions of a site for which the run waits. After a crash, it passes the steps that it has sent.
+
+        Without common rounds, only its own post shows these. In lockstep, its steps were lost with its model.
+        """
+        swarm, own = directions.position, self.reported
+        if own is None or (loops.has_common_rounds and swarm is not None and not swarm.has_ended):
+            return replace(directions, retraces=True)
+        own = replace(own, steps=0.0 if loops.has_lockstep else own.steps, usual_norms=(swarm or own).usual_norms)
+        return replace(directions, position=own, retraces=True)
 
     def _steer(self, loops: Loops, loop: LocalLoop, now: float) -> Situation:
         situation = self._steering.situation(loops, loop.before_round(self.reported), now)

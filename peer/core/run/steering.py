@@ -41,6 +41,7 @@ class LocalLoop(NamedTuple):
     is_starting: bool = False
     is_finished: bool = False
     catch_up: CatchUp | None = None  # the newest one of its device
+    is_awaited: bool = False  # the run waits for it, so no start and no later round mean that it is behind
 
     def before_round(self, reported: Position | None) -> LocalLoop:
         """Return the loop without the steps of `round`, because all positions are compared at the start of a round."""
@@ -128,6 +129,8 @@ class Steering:
             self._called_at = now
         if loop.catch_up is not None and (last is None or loop.catch_up is not last.catch_up):
             self._doubt, self._stands_alone = Doubt(True, loop.catch_up), False
+        elif loop.is_awaited:
+            pass
         elif last is not None and loop.round > last.round + 1:
             self._doubt = (self._doubt or Doubt())._replace(has_skipped=True)
         elif last is None or last.num_starts != loop.num_starts:
@@ -248,7 +251,8 @@ class Steering:
             self._compares_until, self._doubt = loop.round + 1, None
             if loop.round > call.round and not self.course.is_moving and not self._awaited(loops, loop.round, now):
                 self._called_at = None
-        restart, awaited = self._restart(loop), self._awaited(loops, loop.round, now)
+        restart = self._restart(loop)
+        awaited = self._awaited(loops, loop.round, now) - loops.need.sites  # these may need the next round to restart
         facts = fact_if(Fact.CALL_IS_NEW, loop.round <= self._compares_until)
         facts |= fact_if(Fact.HAS_GONE_BACK, self._is_returning)
         facts |= fact_if(Fact.IS_AHEAD, restart is not Restart.NONE)

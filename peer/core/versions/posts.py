@@ -12,6 +12,7 @@ from peer.core.messages import Count, Digest
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.run.course import Course
+from peer.core.run.needs import LastMix, Needs
 from peer.core.run.position import Position
 from peer.core.sources import Source
 from peer.core.versions.buffers import BufferChecksums
@@ -175,3 +176,5 @@ class MemberPosts(NamedTuple):
     buffers: BufferChecksums | None = None
     pool: PoolPost | None = None
     metrics: SiteMetrics | None = None
+    needs: Needs | None = None
+    last_mix: LastMix | None = None

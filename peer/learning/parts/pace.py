@@ -40,7 +40,7 @@ class Pacer:
         return is_mostly_relayed([self._node.links.is_relayed(peer) for peer in self._node.linked_neighbours()])
 
     def tempo(self, gossip_step: int) -> Tempo:
-        state, members = self._node.state, self._node.membership.learners()
+        state, members = self._node.state, self._node.learners()
         if state is not None and self._read_at != (state.changed, members):
             self._read_at = state.changed, members
             self._pace.keep_only(members)

@@ -18,6 +18,8 @@ from peer.train.client.data_requests import CountLabels
 class PartnerExchange(RoundExchange):
     """Exchanges with the partners that `partners` draws, instead of the neighbours in the graph."""
 
+    waits_for_needed = False
+
     def __init__(
         self, node: Node, core: ExchangeCore, sites: Sites, supervisor: TrainerSupervisor, partners: RoundPartners
     ) -> None:

@@ -28,7 +28,7 @@ class RollCall:
         for slot in ready.slots:
             if slot.manifest.round == ready.gossip_step:
                 sites.roll.steps.note(slot.peer, round, slot.manifest.steps)
-        rounds, unlinked = range(round, max(round + 1, next_round)), set(core.neighbours) - core.linked()
+        rounds, unlinked = range(round, max(round + 1, next_round)), set(core.neighbours) - core.linked() - core.needed
         online, mixed = sites.others() | {own_id}, (core.attendance.mates - unlinked - _late(core, ready)) | {own_id}
         sites.roll.note_mix(MixSites(own_id, rounds, online, mixed, unlinked))
         if sites.before_mix is not None:

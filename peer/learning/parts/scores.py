@@ -12,7 +12,7 @@ from peer.core.scores import ScoreBoard, SwarmScore, level_change, mean_of
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import Observer, RoundResult
 from peer.learning.trainer_supervisor import LearningProgress
-from peer.train.client.requests import TrainerOpened
+from peer.train.client.requests import Mixed, TrainerOpened
 from peer.train.client.script_executor import ScriptExecutor
 
 ANSWER_S = 10.0  # the daemons of other sites answer a question at once, also while their scripts train
@@ -50,7 +50,8 @@ class ScoreSharing(Observer):
 
     def before_offer(self, peer: PeerId, gossip_step: int) -> None:
         if self._is_needed:
-            self._note_plateaus(gossip_step)
+            if gossip_step == self._exchange.core.gossip_step:  # an earlier offer has had other states
+                self._note_plateaus(gossip_step)
             self._send([peer], self._board.known(gossip_step))
 
     def receive(self, message: Scores, sender: PeerId) -> None:
@@ -61,6 +62,9 @@ class ScoreSharing(Observer):
         known = self._board.known(message.round)
         if not self._spread_question(known) and len(known.scores) > len(message.scores):
             self._send([sender], known)
+
+    def note_model(self, mixed: Mixed) -> None:
+        self._board.note_own(mixed.round, mixed.accuracy)
 
     def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:
         ready = result.ready

@@ -7,13 +7,15 @@ import structlog
 import trio
 
 from peer.core.messages import PeerId
+from peer.core.rounds.snapshots import RoundReady
 from peer.core.run.closing import ClosingRounds, Sender
 from peer.core.run.phases import DONE, Fact, Row, Start
 from peer.learning.protocols.round_exchange import RoundExchange
-from peer.learning.protocols.round_parts import Gate, Observer, RoundResult
+from peer.learning.protocols.round_parts import Gate, Gather, Observer, RoundResult
+from peer.learning.shell import wait_for_sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.status.waiting import Wait
 
-WAIT_LOOK_S = 0.1  # between two checks whether the scripts that go back have started again
 LOOK_S = 1.0  # between two checks whether the neighbours have changed
 
 log = structlog.get_logger()
@@ -30,6 +32,7 @@ class ScriptGate(Observer):
         is_final: Callable[[], bool] = lambda: False,
     ) -> None:
         self._inner = inner
+        self._supervisor = supervisor
         self._run, self._progress = supervisor.run, supervisor.progress
         self._closing = closing
         self._is_final = is_final
@@ -40,11 +43,27 @@ class ScriptGate(Observer):
         self._note_steps(exchange)
         if not self._run.has_loop_ended:
             self._closing.note_loop()
-            while self._look().start is Start.LATER:  # noqa: ASYNC110  # the posts decide, and the time
-                await trio.sleep(WAIT_LOOK_S)
+            await wait_for_sites(self._supervisor)
             await self._inner.until_due(exchange)
         elif not exchange.core.skips_exchange:
             await self._follow(exchange)
+
+    async def gather(self, inner: Gather, exchange: RoundExchange) -> RoundReady:
+        """Gather with `inner`, and show the wait for missing sites meanwhile."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._show_missing)
+            ready = await inner(exchange)
+            nursery.cancel_scope.cancel()
+        return ready
+
+    async def _show_missing(self) -> None:
+        while True:
+            await trio.sleep(LOOK_S)
+            _, waiting = self._run.look()
+            if waiting.reason is Wait.MISSING_SITES:
+                self._progress.wait_for(waiting.reason, waiting.detail)
+            elif self._progress.wait.reason is Wait.MISSING_SITES:
+                self._progress.enter("gathering")
 
     def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:  # noqa: ARG002  the interface
         if result.written is not None:

@@ -42,6 +42,7 @@ class StreamExchange(RoundExchange):
     """The shell whose offers name differences. `initial` is the digest of the copy that all members start from."""
 
     files: CopyFiles
+    waits_for_needed = False
 
     def __init__(
         self, node: Node, core: ExchangeCore, sites: Sites, supervisor: TrainerSupervisor, initial: Digest

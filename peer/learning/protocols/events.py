@@ -36,7 +36,7 @@ from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.readiness import Readiness
-from peer.learning.shell import wait_for_learners
+from peer.learning.shell import wait_for_learners, wait_for_sites
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -319,10 +319,12 @@ class EventLearning[E: EventShell](ABC):
     async def _learn(self, changes: TrainerChanges[Any], *, resumed: bool) -> None:
         self.sites.publish(self.progress.samples)
         if not resumed:
-            await wait_for_learners(self._node, self.sites, self._terms.rounds.start_members, self.progress)
+            await wait_for_learners(self._node, self.sites, self._terms.rounds.start_members, self.supervisor)
         while not self._terms.rounds.total or self.round < self._terms.rounds.total:
             if self.supervisor.run.has_loop_ended:
                 return
+            self.supervisor.run.before_round()
+            await wait_for_sites(self.supervisor)
             await self._round(changes)
             await self._keep_in_step()
 
@@ -409,7 +411,12 @@ class EventLearning[E: EventShell](ABC):
             self.progress.accuracy = (await changes.ask(Evaluate())).accuracy
 
     def _done(self) -> None:
-        if self.progress.state != "done":
+        if self.progress.state == "done":
+            return
+        _, waiting = self.supervisor.run.look()
+        if waiting.reason is Wait.MISSING_SITES:
+            self.progress.wait_for(waiting.reason, waiting.detail)
+        else:
             self.progress.enter("done")
             self.supervisor.run.note(Fact.ROUNDS_ARE_OVER, True)
             log.info("learning_done", round=self.round, accuracy=self.progress.accuracy, metric=self.progress.metric)

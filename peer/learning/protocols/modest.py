@@ -49,12 +49,12 @@ from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError
 from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import CoreShell, wait_for_learners
+from peer.learning.shell import LOOK_S, CoreShell, wait_for_learners, wait_for_sites
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.recent_rounds import Role
-from peer.status.waiting import Wait
+from peer.status.waiting import Wait, Waiting
 from peer.store.content import Describe
 from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
@@ -315,13 +315,17 @@ class ModestLearning:
                 self.exchange = ModestExchange(self._node, core, transfers, self._do, lambda: self._steps.cancel())
                 self.sites.publish(opened.samples)
                 if old is None:
-                    await wait_for_learners(self._node, self.sites, self._rounds.start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._rounds.start_members, self.supervisor)
+                self.supervisor.run.before_round()
                 self._idle()
                 enter = core.start if old is None else core.continue_rounds if self._has_more_rounds else core.join
                 if old is not None:
                     core.check_progress(trio.current_time())
                 self.exchange.begin(enter, first)
                 self._node.announce_ready()
+                if self._rounds.needs != "none":
+                    self._nursery.start_soon(self._follow_needed, self.exchange)
+                    self._nursery.start_soon(self._report_restarts)
                 if not core.config.total_rounds:
                     self._nursery.start_soon(self._leave_after_script, self.exchange)
                 await self._keep_newest(core, transfers)
@@ -334,6 +338,34 @@ class ModestLearning:
             if self.exchange is not None:
                 self.exchange.leave()
             await self.supervisor.aclose()
+
+    def unanswered(self, sites: Set[PeerId]) -> list[PeerId]:
+        """Return those of these sites that no sample would have now, because they have not answered a ping."""
+        return [peer for peer in self.exchange.core.suspects() if peer in sites] if self.exchange else []
+
+    async def _follow_needed(self, exchange: ModestExchange) -> None:
+        """Show the wait for needed sites also outside a sample, and ping the suspected ones until they answer."""
+        while not self._is_done:
+            await trio.sleep(LOOK_S)
+            for peer in self.unanswered(self._node.needed):
+                exchange.core.check_member(peer)
+                self._node.flush()
+            waiting = self.supervisor.run.look()[1] if self._node.needed else Waiting()
+            if waiting.reason is Wait.MISSING_SITES and self.progress.wait.reason in (Wait.TURN, waiting.reason):
+                self.progress.wait_for(waiting.reason, waiting.detail)
+            elif self.progress.wait.reason is Wait.MISSING_SITES:
+                self._idle()
+
+    async def _report_restarts(self) -> None:
+        """Open a lost trainer without a request, because no sample trains until this site is ready again."""
+        while True:
+            lost = trio.Event()
+            self.supervisor.on_loss = lost.set
+            await lost.wait()
+            if self._node.needed and not self.supervisor.run.has_loop_ended:
+                self._node.announce_starting()
+                await self.supervisor.open()
+                self._node.announce_ready()
 
     async def forget_exchanges(self) -> None:
         """Save the trainer's model as the newest one, from which all members continue."""
@@ -439,9 +471,12 @@ class ModestLearning:
 
     async def _train(self, event: TrainModel, scope: trio.CancelScope) -> None:
         assert self.exchange is not None
-        transfers, round, began_at = self.exchange.transfers, event.round, trio.current_time()
+        transfers, round = self.exchange.transfers, event.round
         start = transfers.path(event.start_from.digest)
         with scope:
+            if self._node.needed:
+                await wait_for_sites(self.supervisor)
+            began_at = trio.current_time()
             self.progress.enter("training")
             core = self.exchange.core
             site = self.sites.in_sample(self.progress.samples, core.view.ordered(round), core.config.sample_size)

@@ -72,12 +72,16 @@ class ScoreSender(Protocol):
 
     def receive(self, message: Scores, sender: PeerId) -> None: ...
 
+    def note_model(self, mixed: Mixed) -> None: ...
+
 
 class RoundExchange(CoreShell[ExchangeCore]):
     """Connects `core` to `node`, and to the learning loop. It exchanges with the neighbours in the graph.
 
     Messages of the types `side_messages` go to `side`. They are dropped while there is none, and senders repeat them.
     """
+
+    waits_for_needed = True  # False: the partners or the files change in a way that cannot keep a round open
 
     def __init__(self, node: Node, core: ExchangeCore, sites: Sites, files: SnapshotFiles) -> None:
         super().__init__(node, core)
@@ -106,6 +110,13 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def note_new_data(self) -> None:
         """The local data has changed, so `prepare` may have to publish again."""
+
+    def continue_at(self, mixed: Mixed) -> None:
+        """Go on to the gossip step whose first model the trainer has taken from another site."""
+        self.core.continue_at(mixed.round)
+        self.files.note_mixed()
+        if self.scores is not None:
+            self.scores.note_model(mixed)
 
     def begin_step(self) -> None:
         """Choose the neighbours of this gossip step. Those of the graph stay the same."""
@@ -190,6 +201,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:
         self.core.set_neighbours(neighbours, now)
+
+    def set_needed(self, peers: Set[PeerId], now: float) -> None:
+        self.core.set_needed(peers, now)
 
     def set_starting(self, peers: Set[PeerId], now: float) -> None:
         self.core.set_starting(peers, now)

@@ -90,6 +90,8 @@ class RoundLearning:
         self.sites = sites
         self.recent = RecentRounds(partial(member_name, node))
         self.exchange: RoundExchange | None = None  # None until the trainer is open
+        self.rejoin: Callable[[RoundExchange], Awaitable[None]] | None = None  # gives a new trainer the last mix
+        self._training = trio.CancelScope()  # around the local steps
         self._node = node
         self._writer = writer
         self._make_exchange = make_exchange
@@ -151,6 +153,8 @@ class RoundLearning:
     def _note_restart(self) -> None:
         if self.exchange is not None:
             self.exchange.core.note_restart()
+        if self.rejoin is not None:
+            self._training.cancel()
 
     async def _join_exchange(self, opened: TrainerOpened, nursery: trio.Nursery) -> RoundExchange:
         """Start to answer the neighbours, and return when the first round may begin."""
@@ -163,7 +167,7 @@ class RoundLearning:
         self.sites.publish_veto(opened.vetoes_momentum)
         self.sites.weighting(self.progress.samples, exchange.core.offered_rows())  # also if no round is left
         if not opened.resumed:
-            await wait_for_learners(self._node, self.sites, self._options.start_members, self.progress)
+            await wait_for_learners(self._node, self.sites, self._options.start_members, self.supervisor)
         self.sites.roll.note_start(self.sites.others())
         return exchange
 
@@ -175,7 +179,10 @@ class RoundLearning:
             return
         began = trio.current_time()
         before = self.progress.trained or self.progress.opened
-        written = await self._train(exchange)
+        with trio.CancelScope() as self._training:
+            written = await self._train(exchange)
+        if self._training.cancelled_caught:  # the next trainer does this gossip step, after `rejoin`
+            return
         degree = self._publish(exchange, written, isolation)
         ready = hop = await self._gather(exchange)
         mixed = await self._mix(exchange, hop, degree)
@@ -190,6 +197,9 @@ class RoundLearning:
 
     async def _wait(self, exchange: RoundExchange) -> None:
         """Return when this gossip step is due, and tell the neighbours that it has begun."""
+        self.supervisor.run.before_round()
+        if self.rejoin is not None:
+            await self.rejoin(exchange)
         if exchange.core.has_local_steps:
             await self._parts.gate.until_due(exchange)
             self.progress.round_began = trio.current_time()
@@ -324,7 +334,7 @@ class RoundLearning:
     async def _follow_members(self, isolation: IsolationDetector) -> None:
         membership = self._node.membership
         while True:
-            others_train = any(peer != membership.own_id for peer in membership.learners())
+            others_train = any(peer != membership.own_id for peer in self._node.learners())
             isolation.note(trio.current_time(), others_train=others_train)
             await self._node.view_changed.wait()
 

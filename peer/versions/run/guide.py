@@ -26,10 +26,12 @@ from peer.core.versions.survey import Survey
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
+from peer.status.waiting import Wait, Waiting
 from peer.train.client.outcome import ScriptStage
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import PostBoard
+from peer.versions.run.waiting import SiteWait
 
 log = structlog.get_logger()
 
@@ -53,34 +55,42 @@ class ScriptGuide:
     """Guides the attempt of `script` that is open now. `learning` is its present loop, with the settings `swarm`."""
 
     def __init__(
-        self, board: PostBoard, node: Node, script: ScriptExecutor, learning: LearningLoop, swarm: SwarmFile
+        self,
+        board: PostBoard,
+        node: Node,
+        script: ScriptExecutor,
+        learning: LearningLoop,
+        swarm: SwarmFile,
+        wait: SiteWait,
     ) -> None:
         course, position, attempt = board.own.course, board.own.position, script.attempt
         self.run = Run(
             course if course and course.attempt == attempt else Course(attempt),
             position if position and position.attempt == attempt else None,
         )
-        self.learning, self.swarm = learning, swarm
+        self.learning, self.swarm, self.wait = learning, swarm, wait
+        self.lost: Set[PeerId] = frozenset()  # for which the last lines wait
         self._board, self._node, self._script = board, node, script
 
     def directions(self) -> Directions:
         """Decide by the present posts, and return the directions for the script's next request."""
         with self._deciding() as loops:
-            directions = self.run.directions(loops, self._loop(), trio.current_time())
+            directions = self.run.directions(loops, self._loop(loops), trio.current_time())
         line = directions.position
         if line is not None and isinstance(self.learning, RoundLearning):  # they may have gone on during a start
             line = line.at(max(line.round, self.learning.others_round))
         return replace(directions, position=line)
 
-    def facts(self, local: Fact) -> tuple[Fact, str]:
+    def facts(self, local: Fact) -> tuple[Fact, Waiting]:
         """A `Guide` of the `RunOwner`."""
         with self._deciding() as loops:
-            situation = self.run.situation(loops, self._loop(), local, trio.current_time())
+            situation = self.run.situation(loops, self._loop(loops), local, trio.current_time())
         names, wait_s = names_of(self._board.survey(), situation.awaited), situation.limit_s
-        if Fact.SITES_ARE_LOST not in situation.facts:
-            return situation.facts, "" if Fact.LOOP_HAS_ENDED in local else names
+        self.lost = situation.awaited if wait_s else frozenset()
+        if not wait_s:
+            return situation.facts, self.wait.waiting(loops.need) or Waiting(Wait.REPEATS, names)
         limit = f"{wait_s / 60:.0f} minutes" if wait_s >= 120 else f"{wait_s:.0f} s"
-        return situation.facts, f"{names or 'lost sites'} (up to {limit})"
+        return situation.facts, Waiting(Wait.LOST_SITES, f"{names or 'lost sites'} (up to {limit})")
 
     @contextmanager
     def _deciding(self) -> Iterator[Loops]:
@@ -94,7 +104,7 @@ class ScriptGuide:
             repeat, behind = course.repeats[-1], names_of(self._board.survey(), loops.callers(course.call))
             log.info("script_goes_back", epoch=round(repeat.last, 2), to_epoch=round(repeat.first, 2), behind=behind)
 
-    def _loop(self) -> LocalLoop:
+    def _loop(self, loops: Loops | None = None) -> LocalLoop:
         script, attendance = self._script, self._attendance
         is_over = script.stage >= ScriptStage.OVER or self.learning.progress.state == "done"
         return LocalLoop(
@@ -107,6 +117,7 @@ class ScriptGuide:
             is_starting=self._node.is_starting or script.is_restarting,
             is_finished=script.end.has_loop_ended and is_over,
             catch_up=attendance.last_catch_up if attendance else None,
+            is_awaited=loops is not None and loops.need.is_awaited,
         )
 
     @property
@@ -147,6 +158,9 @@ class ScriptGuide:
             total_rounds=rounds.total,
             last_wait_s=rounds.last_wait_s if repeats_epochs and not survey.has_finish_order else 0.0,
             has_lockstep=traits_of(self.swarm.protocol.name).is_asynchronous,
+            has_common_rounds=isinstance(self.learning, RoundLearning),
+            need=self.wait.need(),
+            released=self.wait.released,
         )
 
     def _shares(self, rows: dict[PeerId, int], forgotten: dict[int, float]) -> dict[PeerId, float]:

@@ -2,6 +2,7 @@
 
 import trio
 
+from peer.config.features import waits_for_sites
 from peer.config.swarm_file import SwarmFile
 from peer.core.marks import mark_of
 from peer.core.messages import PeerId
@@ -13,26 +14,34 @@ from peer.core.run.position import Directions
 from peer.core.run.stages import PostedLoops
 from peer.core.sources import Source
 from peer.core.versions.runs import needs_run
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.monitoring.weight_notices import TOPICS
 from peer.node.node import Node
 from peer.quoting import short_id
 from peer.status.outages import outage_note, repeat_notes
+from peer.status.waiting import Waiting
 from peer.train.client.notices import FAR_WORSE
 from peer.train.client.script_executor import ScriptExecutor
+from peer.versions.completion import names_of
+from peer.versions.files import VersionFiles
 from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
 from peer.versions.run.guide import ScriptGuide, posted_loops
+from peer.versions.run.rejoining import Rejoining
 from peer.versions.run.trained import OtherLoop, TrainedComparison
+from peer.versions.run.waiting import SiteWait
 
 
 class PositionRelay:
     """Connects the posts to the script of one device, over all its learning loops."""
 
-    def __init__(self, board: PostBoard, node: Node) -> None:
+    def __init__(self, board: PostBoard, files: VersionFiles, node: Node) -> None:
         self._board = board
+        self._files = files
         self._node = node
         self._comparison = TrainedComparison(node.notices)
-        self._loop: tuple[ScriptExecutor, LearningLoop, SwarmFile] | None = None
+        self._loop: tuple[ScriptExecutor, LearningLoop, SwarmFile, SiteWait] | None = None
+        self._rejoining: Rejoining | None = None
         self._guide: ScriptGuide | None = None
         self._informed: frozenset[PeerId] = frozenset()  # the members that were online at the last look
         self._next_post_at = 0.0
@@ -40,10 +49,39 @@ class PositionRelay:
     def follow(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Switch to the trainer of a new learning loop."""
         executor = learning.supervisor.executor
-        if isinstance(executor, ScriptExecutor):
-            self._loop = executor, learning, swarm
-            executor.directions = self._directions
-            learning.supervisor.run.guide = self._facts
+        if not isinstance(executor, ScriptExecutor):
+            return
+        wait = SiteWait(self._board, self._node, executor, learning, swarm)
+        self._loop, self._rejoining = (executor, learning, swarm, wait), None
+        executor.directions = self._directions
+        learning.supervisor.run.guide = self._facts
+        learning.supervisor.run.before_round = wait.begin_round
+        if isinstance(learning, RoundLearning) and waits_for_sites(swarm):
+            self._rejoining = Rejoining(self._board, self._files, learning, wait)
+            learning.rejoin = self._rejoining.rejoin
+
+    async def publish_needs(self) -> None:
+        if self._loop is not None:
+            await self._loop[3].publish()
+
+    async def answer_restarted(self) -> None:
+        if self._rejoining is not None:
+            await self._rejoining.answer()
+
+    def end_wait(self) -> str:
+        """Let the run go on without the sites that it waits for. Return their names, or "" if it waits for none."""
+        if self._loop is None or not (sites := self._missing()):
+            return ""
+        self._loop[3].release(sites)
+        return names_of(self._board.survey(), sites)
+
+    def missing_names(self) -> str:
+        """Return the sites for which the loop or its last lines wait."""
+        return names_of(self._board.survey(), self._missing())
+
+    def _missing(self) -> set[PeerId]:
+        needed = self._loop[3].need().missing if self._loop else ()
+        return set(needed or (self._guide.lost if self._guide else ()))
 
     async def publish(self) -> None:
         """Update the posts if they are wrong. A member that has just come also needs the present round."""
@@ -102,22 +140,22 @@ class PositionRelay:
         """Return None until a script has joined and has a run. A changed script gets a new guide."""
         if self._loop is None or not self._loop[1].supervisor.is_open:
             return None
-        script, learning, swarm = self._loop
+        script, learning, swarm, wait = self._loop
         if self._has_versions and needs_run(self._board.survey(), self._board.own_id, script.attempt):
             return None  # it would compare itself with the positions of the last run
         if self._guide is None or self._guide.run.course.attempt != script.attempt:
-            self._guide = ScriptGuide(self._board, self._node, script, learning, swarm)
-        self._guide.learning, self._guide.swarm = learning, swarm
+            self._guide = ScriptGuide(self._board, self._node, script, learning, swarm, wait)
+        self._guide.learning, self._guide.swarm, self._guide.wait = learning, swarm, wait
         return self._guide
 
     def _directions(self) -> Directions:
         guide = self._open_guide()
         return guide.directions() if guide and self._shows_size else Directions()
 
-    def _facts(self, local: Fact) -> tuple[Fact, str]:
+    def _facts(self, local: Fact) -> tuple[Fact, Waiting]:
         guide = self._open_guide()
-        facts, awaited = guide.facts(local) if guide else (Fact.NONE, "")
-        return facts if self._shows_size else facts & ~Fact.IS_AHEAD, awaited
+        facts, waiting = guide.facts(local) if guide else (Fact.NONE, Waiting())
+        return facts if self._shows_size else facts & ~Fact.IS_AHEAD, waiting
 
     @property
     def _shows_size(self) -> bool:
