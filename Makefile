@@ -154,6 +154,7 @@ soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.node.piece_worlds 100
 	$(BIN)/python -m tests.node.version_worlds 300
 	$(BIN)/python -m tests.node.script_worlds 200
+	$(BIN)/python -m tests.node.waiting_worlds 200
 	$(BIN)/python -m tests.node.quality_worlds 20
 	$(BIN)/python -m tests.node.team_worlds 100
 	$(BIN)/python -m tests.core.jobs.worlds 5000

@@ -67,6 +67,7 @@ nav:
       - concepts/pieces.md
       - concepts/pace.md
       - concepts/script-rounds.md
+      - concepts/script-waits.md
       - concepts/script-position.md
       - concepts/script-faults.md
       - concepts/quality.md

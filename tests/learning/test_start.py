@@ -1,15 +1,17 @@
 """When a device begins that has not trained yet."""
 
+import random
 from typing import Any
 
 import trio
 from trio.testing import MockClock
 
 from aggregation.sites import SiteRule
+from peer.core.timers import Backoff
 from peer.identity import Identity
 from peer.learning.shell import MEETING_S, wait_before_merge, wait_for_learners
 from peer.learning.sites import Sites
-from peer.learning.trainer_supervisor import LearningProgress
+from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
 
 OWN, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
 
@@ -34,14 +36,18 @@ class WorldAccess:
         return {("member", "active_round"): self.round} if self.round else {}
 
 
-async def until_it_begins(node: Any, progress: LearningProgress) -> float:
+def new_supervisor() -> TrainerSupervisor:
+    return TrainerSupervisor(None, restart=Backoff(1.0, 1.0), rng=random.Random(0))
+
+
+async def until_it_begins(node: Any, supervisor: TrainerSupervisor) -> float:
     with trio.move_on_after(100.0):
-        await wait_for_learners(node, Sites(node), 2, progress)
+        await wait_for_learners(node, Sites(node), 2, supervisor)
     return trio.current_time()
 
 
 async def test_it_begins_when_enough_are_there(autojump_clock: MockClock) -> None:
-    node, progress = WorldAccess(OWN), LearningProgress()
+    node, supervisor = WorldAccess(OWN), new_supervisor()
     async with trio.open_nursery() as nursery:
 
         @nursery.start_soon
@@ -50,13 +56,13 @@ async def test_it_begins_when_enough_are_there(autojump_clock: MockClock) -> Non
             node.members.append(OTHER.peer_id)
             node.view_changed.set()
 
-        assert await until_it_begins(node, progress) == 5.5
-    assert progress.waiting_for == "members: 1 of 2"
+        assert await until_it_begins(node, supervisor) == 5.5
+    assert supervisor.progress.waiting_for == "members: 1 of 2"
 
 
 async def test_or_when_somebody_else_has_begun(autojump_clock: MockClock) -> None:
     """Those who are missing may have gone for good."""
-    node, progress = WorldAccess(OWN, OTHER), LearningProgress()
+    node, supervisor = WorldAccess(OWN, OTHER), new_supervisor()
     node.round = "0"
     async with trio.open_nursery() as nursery:
 
@@ -66,7 +72,7 @@ async def test_or_when_somebody_else_has_begun(autojump_clock: MockClock) -> Non
             node.round = "1"
 
         with trio.move_on_after(100.0):
-            await wait_for_learners(node, Sites(node), 3, progress)  # type: ignore[arg-type]  # all that it is asked for
+            await wait_for_learners(node, Sites(node), 3, supervisor)  # type: ignore[arg-type]  # all that it is asked for
         assert 30.0 <= trio.current_time() <= 32.0
 
 
