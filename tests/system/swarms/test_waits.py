@@ -70,7 +70,7 @@ def test_any_operator_ends_the_wait_and_the_version_is_not_ready(recipe):
         await lose(founder, sites)
         await trio.sleep(20.0)
         says = await until_it_waits(south, sites)
-        assert mentions(says, "device-0 (offline)", "less than a minute", "60 minutes", "murmuration continue")
+        assert mentions(says, "device-0 (offline) … less than a minute … 60 minutes … murmuration continue")
         assert south.epoch <= 7
         assert await south.versions.end_wait() == "device-0"
 
@@ -90,7 +90,7 @@ def test_the_wait_expires_and_a_site_that_has_missed_a_tenth_makes_the_version_u
     assert status.current.flaw == flaw
     assert judgement(status.current, is_default=True).result == ("failure" if flaw else "success")
     if flaw:
-        assert mentions(status.in_words(), "not ready", "lacked device-2", "export DIR -o model", "export DIR --cid")
+        assert mentions(status.in_words(), "not ready … lacked device-2 … export DIR --cid … export DIR -o model")
 
 
 @pytest.mark.slow
@@ -127,7 +127,7 @@ def test_until_done_waits_only_its_own_limit():
         began = trio.current_time()
         end = await sites[0].versions.until_done(sites[0].daemon.reporting.status)
         assert (end.result, trio.current_time() - began) == ("failure", pytest.approx(OFFLINE_WAIT_S, abs=5))
-        assert mentions(end.says, "without device-1", "resumes")
+        assert mentions(end.says, "without device-1 … resumes")
         sites[1].is_off = False
 
     sites, _ = played(plan_of(1, TWO, []), during)
