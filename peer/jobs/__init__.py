@@ -16,6 +16,7 @@ files.py       serves and fetches the files of jobs
 folder.py      writes a job's folder, and trims it at the end
 readiness.py   finds the packages and the data that a job lacks at this site
 run.py         one start of a job's daemon, with `transport.py`, `policy.py` and `ending.py`
+waits.py       the words for what a running job waits for at this site
 solo.py        the end of a run without other members, whose result is its metrics
 failures.py    describes a failure without quoting records; `opening.py` decides that for a job with noise
 results.py     a job's version, for the members that were not there at its end

@@ -1,11 +1,11 @@
 """Describes a job and its sites for users, from the queue. It does no I/O."""
 
 import signal
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from peer.core.jobs.posts import JobFailure, JobMetrics, mark_of
+from peer.core.jobs.posts import JobFailure, JobMetrics, SitePost, mark_of
 from peer.core.jobs.queue import DROPPED, QueuedJob, QueueView
 from peer.core.messages import PeerId
 from peer.jobs.job import Job
@@ -67,6 +67,11 @@ def _remarks_on_metrics(row: JobRow, table: MetricsTable, of_solo_sites: Mapping
     if row.state not in ("done", "poor"):
         return
     yield from (f"{site.name}: {site.remark}" for site in table.sites if site.remark)
+    for site in row.sites:
+        if (found := of_solo_sites.get(PeerId(site.peer))) and found.flaw in FLAWS:
+            yield f"{site.name}: its model {FLAWS[found.flaw]}"
+        elif found and found.has_notes:
+            yield f"{site.name}: the report in its folder of the job has a remark on its training"
     measured = {site.peer for site in table.sites}
     lacking = [site.name for site in row.sites if site.peer not in measured and site.state not in (*DROPPED, "gone")]
     if lacking and row.gets_model and (row.mode or row.version):
@@ -127,10 +132,15 @@ class JobDescriber:
             name=before.name if before and site in view.gone else self._name_of(site),
             state=state,
             is_online=site in view.online or not is_open,
-            waits_for=self._site_wait(job, site, state) if is_open else "",
+            waits_for=self._posted_wait(job, site) or (self._site_wait(job, site, state) if is_open else ""),
             reason=post.reason if state == "declined" else "",
             failure=failure,
         )
+
+    def _posted_wait(self, job: QueuedJob, site: PeerId) -> str:
+        """Return the wait of the job's daemon at a site. A pause goes first."""
+        present = self._view.members[site] if site in self._view.runners(job) else SitePost()
+        return "" if present.is_paused else present.waits_for
 
     def _site_wait(self, job: QueuedJob, site: PeerId, state: SiteState) -> str:
         view = self._view
@@ -162,9 +172,12 @@ class JobDescriber:
             return f"by {listed(founders)}" if founders else row.detail
         if row.state == "waiting" and view.lacks_result(job, view.own):
             return f"for its model from {listed([self._name_of(one) for one in view.holders(job)])}"
+        running = [site for site in row.sites if self._posted_wait(job, PeerId(site.peer))]
+        posted = [f"{listed(names)} wait{'s' * (len(names) == 1)} for {wait}" for wait, names in _by_wait(running)]
         if row.state == "waiting":
-            return _waits_of(row, ignored=job.solo if view.is_open(job) else ())
-        remarks = [remark for site in row.sites if (remark := _remark_on(site))]
+            ignored = [*(job.solo if view.is_open(job) else ()), *(site.peer for site in running)]
+            return "; ".join([*_waits_of(row, ignored), *posted]) or "for its turn"
+        remarks = [*posted, *(remark for site in row.sites if (remark := _remark_on(site)))]
         return "; ".join([*remarks, *(_remarks_on_version(row.version, len(job.sites)) if row.version else ())])
 
 
@@ -177,17 +190,21 @@ def _remarks_on_version(version: VersionRow, num_sites: int) -> Iterator[str]:
         yield "`job show` has a remark on its training"
 
 
-def _waits_of(row: JobRow, ignored: Collection[str]) -> str:
-    """Name the sites that keep a job waiting, by their reason."""
+def _by_wait(sites: Iterable[JobSiteRow]) -> Iterable[tuple[str, list[str]]]:
+    """Return each wait with the names of its sites."""
     by_wait: dict[str, list[str]] = {}
-    for site in row.sites:
-        if site.waits_for not in ("", "other sites", "its turn") and site.peer not in ignored:
+    for site in sites:
+        if site.waits_for not in ("", "other sites", "its turn"):
             by_wait.setdefault(site.waits_for, []).append(site.name)
-    waits = [
+    return by_wait.items()
+
+
+def _waits_of(row: JobRow, ignored: Collection[str]) -> list[str]:
+    """Name the sites that keep a job waiting, by their reason."""
+    return [
         f"for {wait}" if len(names) == len(row.sites) > 1 else f"for {wait} at {listed(names)}"
-        for wait, names in by_wait.items()
+        for wait, names in _by_wait(site for site in row.sites if site.peer not in ignored)
     ]
-    return "; ".join(waits) or "for its turn"
 
 
 def _remark_on(site: JobSiteRow) -> str:

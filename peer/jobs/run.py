@@ -7,11 +7,13 @@ from typing import NamedTuple
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from peer.advice import advising
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
+from peer.config.swarm_file import SwarmFile
 from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
@@ -19,12 +21,13 @@ from peer.daemon import Daemon
 from peer.errors import NO_CAUSE, Cause, MurmurationError, first_error
 from peer.flower.project import trainer_command
 from peer.jobs import solo
-from peer.jobs.ending import JobEnding, fail_if_model_differs, until_trained
+from peer.jobs.ending import LOOK_S, JobEnding, fail_if_model_differs, until_trained
 from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
-from peer.jobs.job import Job
+from peer.jobs.job import MIN_DEADLINE_S, Job
 from peer.jobs.policy import JobPolicy
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
+from peer.jobs.waits import LAST_LINES, PostedWait, public_words
 from peer.launch import claimed, new_executor
 from peer.monitoring.logs import logging_as_job
 from peer.net.content.protocol import ContentServer
@@ -55,6 +58,8 @@ class JobRun:
     def __init__(self, job: Job, folder: Path, site: Daemon, settings: PeerFile) -> None:
         self.job = job
         self.scope = trio.CancelScope()
+        self.wait = PostedWait()
+        self.blocks_a_job = False  # the owner sets this while the site is ready for another job
         self._folder = folder
         self._site = site
         self._settings = settings
@@ -130,18 +135,30 @@ class JobRun:
             self._executor = self.new_executor(peer, memory)
             if isinstance(self._executor, ScriptExecutor):  # `samples=0` means the same in a job together and alone
                 self._executor.give_role(only_measures=True)
-            host = Host(self._policy, site.node.server.uplink, site.pauses, is_alone=bool(self.job.mode))
-            daemon = Daemon(
-                peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
-            )
+            is_alone = bool(self.job.mode) or self.job.together == (self._own,)
+            host = Host(self._policy, site.node.server.uplink, site.pauses, is_alone)
+            new_daemon = partial(Daemon, peer, swarm, identity, transport, self._executor, None, memory)
+            daemon = new_daemon(offload=site.node.offload, host=host, present=_hurried(swarm) if is_alone else None)
             self._server = daemon.node.server
             async with trio.open_nursery() as nursery:
                 await nursery.start(daemon.run)
                 self._daemon = daemon
                 daemon.node.links.add_addresses("bootstrap", self._addresses)
+                nursery.start_soon(self._follow_waits, daemon)
+                if isinstance(self._executor, ScriptExecutor):
+                    nursery.start_soon(self._executor.limit_last_lines, lambda: self.blocks_a_job)
                 end = await (self._run_solo if self._own in self.job.solo else self._run_together)(daemon, nursery)
                 nursery.cancel_scope.cancel()
         return end
+
+    async def _follow_waits(self, daemon: Daemon) -> None:
+        while True:
+            if isinstance(self._executor, ScriptExecutor) and self._executor.runs_last_lines:
+                self.wait.note(LAST_LINES, LAST_LINES, trio.current_time())
+            else:
+                wait = daemon.current.supervisor().progress.wait
+                self.wait.note(wait.reason, public_words(wait), trio.current_time())
+            await trio.sleep(LOOK_S)
 
     async def _run_together(self, daemon: Daemon, nursery: trio.Nursery) -> RunEnd:
         nursery.start_soon(fail_if_model_differs, daemon, self.job)
@@ -173,3 +190,8 @@ class JobRun:
         executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
         return executor
+
+
+def _hurried(swarm: SwarmFile) -> SwarmFile:
+    """Return the settings for a job's only member, whose rounds need not wait."""
+    return replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0, deadline_s=MIN_DEADLINE_S))

@@ -43,6 +43,7 @@ from peer.status.jobs import MAX_ROWS, JobRow
 from peer.status.metrics import MetricsTable
 from peer.store.content_folder import as_store_errors
 from peer.system.file_changes import stamps_of
+from peer.system.process_family import end_families
 
 LOOK_S = 1.0  # pauses, bans and settings change without an event
 PAUSE_S = 0.05  # between two steps, so that a burst of changes stays cheap
@@ -101,6 +102,7 @@ class JobService:
     async def run(self) -> None:
         """Follow the queue until cancelled. A running job then saves."""
         try:
+            await self._end_earlier_scripts()
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._files.transport.run)
                 if self._site.pauses is not None:
@@ -114,6 +116,12 @@ class JobService:
         finally:
             self._nursery = None
             self._files.close()
+
+    async def _end_earlier_scripts(self) -> None:
+        """A script may have survived a kill of the daemon and of its guard, and its job may never start again."""
+        begun = [one.job for one in self._book.jobs.values() if one.record.row.started_s is not None]
+        unfinished = [job for job in begun if self._book.post_of(job).stage in UNFINISHED]
+        await self._offload(end_families, [self._book.folder_of(job) / STATE / "snapshots" for job in unfinished])
 
     async def _follow(self) -> None:
         while True:
@@ -177,6 +185,7 @@ class JobService:
             is_paused=pauses is not None and bool(pauses.wait),
             running=mark_of(running or b""),
             is_busy=self._scheduler.is_busy and running == self._scheduler.running,
+            waits_for=self._run.wait.words if self._run else "",
         )
         known = [self._book.jobs[job_id] for job_id in self._board.entries() if job_id in self._book.jobs]
         return self._board.view(
@@ -330,6 +339,7 @@ class JobService:
             return
         if run.job.id != wanted:
             run.scope.cancel()
+        run.blocks_a_job = any(job.id != run.job.id for job in view.ready_jobs())
         for queued in view.jobs:
             if queued.id == run.job.id:
                 run.follow(view.runners(queued), self._board.expelled(), is_trained=view.is_trained(queued))

@@ -19,7 +19,7 @@ from peer.daemon import Daemon
 from peer.errors import TrainerError
 from peer.jobs.ending import LOOK_S
 from peer.jobs.job import Job
-from peer.jobs.results import saved_versions
+from peer.jobs.results import saved_versions, version_row
 from peer.status.site_metrics import values_in
 from peer.status.waiting import Wait
 from peer.store.pooled import read_pooled
@@ -90,6 +90,8 @@ def metrics_of_version(job: Job, state: Path, own: PeerId, measured: SiteMetrics
 def result_of(job: Job, state: Path, metrics: SiteMetrics, own: PeerId) -> JobMetrics:
     """Return the result of a solo run."""
     has_own_pool = job.mode == "measure" and any(list(one.inputs) == [own] for one in read_pooled(state).results)
+    if job.mode == "alone" and (version := version_row(state)) is not None:
+        return JobMetrics(job.id, metrics, flaw=version.flaw, has_notes=bool(version.script_notes))
     return JobMetrics(job.id, metrics, has_own_pool)
 
 

@@ -210,7 +210,7 @@ class JobSteps:
             record = with_post(record, stage=stage, result=kept, failure=failure, duration_s=duration_s)
             if metrics is not None:
                 record = _with_metrics(record, self._own, metrics)
-                record = with_post(record, metrics=digest_of(encoded(metrics)))
+                record = with_post(record, metrics=digest_of(encoded(metrics)), is_poor=bool(metrics.flaw))
             return replace(record, error=report.error)
 
         if result is not None:

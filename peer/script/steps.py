@@ -19,6 +19,7 @@ from aggregation.store import ITERATE, Store
 from peer.core.messages import Plateau
 from peer.errors import ConfigError, TrainerError, UnsafeScriptError
 from peer.script.following import Following
+from peer.script.growth import WeightGrowth
 from peer.script.loop import ScriptLoop
 from peer.script.plan import ScriptFacts, ScriptPlan, plan_of
 from peer.script.process import RankCommand, ScriptProcess
@@ -86,6 +87,7 @@ class ScriptSteps(LocalSteps):
         self._trained = TrainedWatch(process, learner.on_notice)
         self.following = Following(learner, process, length, self._trained)
         self.squares = ScriptSquares(learner, process)
+        self.growth = WeightGrowth(learner)
         self.optimizers = process.optimizers.facts()  # after the newest round with steps
         self.has_loop_ended = False
         self.has_saved_open_state = False
@@ -174,6 +176,7 @@ class ScriptSteps(LocalSteps):
         # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
         loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
         self.length.count(passes=2 if second is not None and second.was_used else 1)
+        self.growth.note_step(loss)
         self._trained.note_step(loop.num_steps)
         self.following.note_step(is_first=loop.num_steps == 1)
         self._learner.on_step("training", loop.num_steps, self.length.steps_of_turn)
@@ -210,6 +213,7 @@ class ScriptSteps(LocalSteps):
         learner, num_steps = self._learner, self.loop.num_steps
         if self.slices is None:
             self.loop.stretch = self.length.stretch
+        cap = self.growth.cap_for(self.loop.mean_loss)
         with learner.seeded("training", round=gossip_step // learner.config.gossip_steps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
         if num_steps:
@@ -219,6 +223,8 @@ class ScriptSteps(LocalSteps):
             x_norm = learner.norm if self.slices is None else norm(store.get(ITERATE, store["x"])[0])
             if math.isfinite(x_norm):  # otherwise the steps are undone, but not the squares
                 self.squares.read(store, num_steps, learner.space, self._plan)
+                if num_steps:
+                    self.growth.note_round(store, float(loss[0]), is_over_cap=x_norm > cap)
             else:
                 self._recover()
         if not self.has_loop_ended:

@@ -43,6 +43,11 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "Lower the learning rate, and check the data. If that site has missed most rounds, train again with it.",
         may_be_outage=True,
     ),
+    "in vain": ScriptFlaw(
+        "",
+        "the weights have grown far larger, but the training loss has hardly fallen",
+        "Lower the learning rate, unless this loss is not meant to fall.",
+    ),
     "swings": ScriptFlaw(
         "swings",
         "the score of the mixed model swings from round to round",

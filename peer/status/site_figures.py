@@ -249,9 +249,10 @@ def is_near_chance(figures: SetFigures) -> bool:
 
 def flaw_of(stated: SetFigures | None, sites: Sequence[SiteFigures]) -> VersionFlaw:
     """Return why a version with the `stated` figures is no success, or ""."""
-    if stated is not None and is_near_chance(stated):
+    flaw = common_flaw([site.script_flaw for site in sites])
+    if flaw != "diverged" and stated is not None and is_near_chance(stated):  # the cause is of more use than its effect
         return "near chance"
-    if flaw := common_flaw([site.script_flaw for site in sites]):
+    if flaw:
         return flaw
     measured = [site for site in sites if site.main]
     num_worse = sum(site.is_far_worse for site in measured)

@@ -22,7 +22,7 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 """
 
 VersionFlaw = Literal["", "near chance", "far worse", "worse than alone", "swings", "diverged"]
-FLAWS = {
+FLAWS: dict[str, str] = {
     "near chance": "is hardly better than guessing",
     "far worse": "is far worse than the sites' own models",
     "worse than alone": "is worse than training alone at every site",

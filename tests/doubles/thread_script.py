@@ -4,6 +4,7 @@ The thread runs only while the event loop waits for it, so the order of events f
 """
 
 import contextlib
+import math
 import os
 import threading
 import traceback
@@ -22,6 +23,7 @@ from peer.script.process import ScriptProcess
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.train.client import protocol
+from peer.train.client.liveness import ResourceUsage
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.trainer.worker import DaemonChannel, _serve
 
@@ -104,6 +106,7 @@ class ThreadProcess:
         self._output, self._on_report = output, on_report
         self._answer, self._last_id, self._pause_s, self._error = None, 0, 0.0, None
         self._is_killed = False
+        self.cpu_s = 0.0  # a script that computes raises this
         self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
         self._sent, self._reported = trio.Event(), trio.Event()
         reader = advising(is_job=bool(reader_variables()[VARIABLE]))  # a process gets it from its environment
@@ -124,6 +127,9 @@ class ThreadProcess:
             self._script_turn.acquire()
         if self._is_killed:
             raise _Ended
+
+    def print(self, line):
+        self.outbox.append(line)
 
     def _run(self, main):
         self._script_turn.acquire()
@@ -153,7 +159,9 @@ class ThreadProcess:
             raise self._error
         while self.outbox:
             report = self.outbox.popleft()
-            if isinstance(report, protocol.WorkerNotice):
+            if isinstance(report, str):
+                self._output.feed(f"{report}\n".encode(), trio.current_time())
+            elif isinstance(report, protocol.WorkerNotice):
                 self._output.notice(report.event, report.detail)
             elif isinstance(report, protocol.ScriptNews):
                 self._on_report(report)
@@ -175,9 +183,9 @@ class ThreadProcess:
                     self._sent = trio.Event()
                     await self._sent.wait()
         finally:
-            self._kill()
+            self.kill()
 
-    def _kill(self):
+    def kill(self):
         if self.returncode is None:
             self._is_killed = True
             self._resume()
@@ -189,6 +197,9 @@ class ThreadProcess:
 
     def resident_bytes(self):
         return None
+
+    def usage(self):
+        return ResourceUsage(self.cpu_s, 0)
 
     def send(self, command):
         self.inbox.append(protocol.decode_command(protocol.encode_frame(command)[4:]))
@@ -204,13 +215,14 @@ class ThreadProcess:
         return self._answer
 
     async def until_exit(self, patience=None):
-        while self.returncode is None:
-            await self._reported.wait()
+        with trio.move_on_after(patience.most_s if patience else math.inf):
+            while self.returncode is None:
+                await self._reported.wait()
 
     listen = until_exit
 
     async def end(self):
-        self._kill()
+        self.kill()
 
 
 class ThreadScript(ScriptExecutor):
@@ -226,7 +238,7 @@ class ThreadScript(ScriptExecutor):
         await super().over()
 
     async def _start(self):
-        async def start_script(output, script, folders, on_report, environment, working_folder):
+        async def start_script(output, script, owner, folders, on_report, environment, working_folder):
             return self._new_process(output, on_report)
 
         async def start(output, worker):

@@ -53,6 +53,7 @@ from tests.train.script.sites import new_swarm
 NAMES = ("north", "south", "west", "east")
 CODE = {"train.py": CodeFile(b"print('a script')\n")}
 LOADING_S, EPOCH_S = 2.0, 2.0
+LAST_LINE_S = 5.0
 PATIENCE_S = 900.0
 NET = NetSettings(listen=(), dial_backoff_s=0.5, dial_backoff_max_s=4.0)
 SECRET = "record 4711"
@@ -93,7 +94,7 @@ class Site:
     def script(self, job, process):
         epochs, behaviour, where = (*job.command[2:], "", "")[:3]
         is_hit = where in ("", self.name)
-        process.pause(LOADING_S)
+        process.pause(PATIENCE_S if behaviour == "loads-for-long" else LOADING_S)
         if behaviour == "fails" and is_hit:
             raise PlannedError(f"{SECRET} has no date")
         if behaviour == "advises" and is_hit:
@@ -109,9 +110,15 @@ class Site:
                 for _ in swarm.batches(range(2)):
                     process.pause(EPOCH_S / 2)
                     counts[0, NAMES.index(self.name)] += 0.01
-                    swarm.step(0.0)
+                    counts[0, -1] += 100 * (is_ruined := behaviour == "diverges" and is_hit)
+                    swarm.step(float(counts.sum()) + self.epochs[job.name] if is_ruined else 0.0)
         if behaviour == "fails-at-the-end" and is_hit:
             raise PlannedError(f"{SECRET} cannot be saved")
+        while behaviour in ("idles-at-the-end", "spins-at-the-end", "works-at-the-end") and is_hit:
+            process.pause(LAST_LINE_S)
+            process.cpu_s += LAST_LINE_S * (behaviour != "idles-at-the-end")
+            if behaviour != "spins-at-the-end":
+                process.print("one more line")
 
     def private_script(self, job, process):
         """It fails before its count, after it, after `join`, or after a step, or else it trains."""

@@ -20,6 +20,7 @@ MAX_JOBS = 100  # in the queue, because a member's document has limited room for
 MAX_PLACES = 3
 MAX_NAME = 80  # characters of a type, a file or a list of packages
 MAX_MESSAGE = 400  # characters
+MAX_WAIT = 300  # characters; a post has room for four bytes of each
 MARK_BYTES = 8
 
 Stage = Literal["", "unapproved", "declined", "approved", "ready", "done", "failed", "stopped"]
@@ -29,7 +30,7 @@ Mode = Literal["", "alone", "measure"]
 """The sites of a job train together, or each trains alone, or each only measures."""
 
 Outcome = Literal["", "done", "poor", "failed", "cancelled"]
-"""The outcome "poor" has a version that is no success."""
+"""The outcome "poor" has a version that is no success. With the mode "alone", half of the sites have such a one."""
 
 Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME)]
 Mark = Annotated[bytes, msgspec.Meta(max_length=MARK_BYTES)]
@@ -56,6 +57,7 @@ class SitePost(msgspec.Struct, frozen=True, array_like=True):
     running: Mark = b""  # of a job
     is_busy: bool = False  # enough sites run that job, so this one does not leave it
     only_measures: bool = False  # it has a trainer, although `trains` is false
+    waits_for: Annotated[str, msgspec.Meta(max_length=MAX_WAIT)] = ""  # in that job; the words quote no record
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
@@ -94,6 +96,8 @@ class JobMetrics(msgspec.Struct, frozen=True, array_like=True):
     job: Digest
     metrics: SiteMetrics
     has_own_pool: bool = False  # its script has pooled values from this site's data only
+    flaw: Name = ""  # of the version that it has trained alone; a key of `peer.status.versions.FLAWS`
+    has_notes: bool = False  # that version has a remark on its training
 
 
 class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -108,3 +112,4 @@ class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     failure: JobFailure | None = None
     metrics: Annotated[bytes, msgspec.Meta(max_length=32)] = b""  # the digest of its `JobMetrics`, after a solo run
     num_metrics: Count = 0  # the sites whose `JobMetrics` this member has, or no longer wants
+    is_poor: bool = False  # the version that it has trained alone is no success

@@ -120,8 +120,10 @@ class QueueView:
         stages = [job.post_of(site).stage for site in job.sites or job.solo]
         if len(stages) - stages.count("failed") < job.min_sites:
             return "failed"
-        result = self.result(job)
-        return "poor" if result is not None and result.is_poor else "done"
+        if (result := self.result(job)) is not None:
+            return "poor" if result.is_poor else "done"
+        num_poor = sum(job.post_of(site).is_poor for site in job.solo)
+        return "poor" if num_poor and 2 * num_poor >= stages.count("done") else "done"
 
     def lacks_result(self, job: QueuedJob, peer: PeerId) -> bool:
         """Return whether a member should fetch the result."""
@@ -162,6 +164,11 @@ class QueueView:
         outcome = post.outcome or ("" if can_fetch_metrics else self.outcome(job))
         outcome = "" if self.lacks_result(job, self.own) else outcome
         return replace(post, stage=stage, outcome=outcome)
+
+    def ready_jobs(self) -> list[QueuedJob]:
+        """Return the open jobs for which this site is ready, oldest first."""
+        ready = (job for job in self.jobs if self.own not in self.gone and job.post_of(self.own).stage == "ready")
+        return [job for job in ready if self.own in (*job.sites, *job.solo) and self.is_open_for(job, self.own)]
 
     def is_available(self, job: QueuedJob, site: PeerId) -> bool:
         state, stage = self._state(site), job.post_of(site).stage
@@ -218,8 +225,7 @@ def _may_continue(view: QueueView, job: QueuedJob, *, is_finishing: bool) -> boo
 def _next_job(view: QueueView) -> QueuedJob | None:
     if view.members.get(view.own, SitePost()).is_paused:
         return None
-    own = (job for job in view.jobs if view.own not in view.gone and job.post_of(view.own).stage == "ready")
-    ready = [job for job in own if view.own in (*job.sites, *job.solo) and view.is_open_for(job, view.own)]
+    ready = view.ready_jobs()
     under_way = (job for job in ready if view.own in job.sites and view.is_under_way(job))
     return next(under_way, None) or next((job for job in ready if _can_begin(view, job)), None)
 

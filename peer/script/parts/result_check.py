@@ -12,11 +12,12 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from peer.core.sources import Source
 from peer.script.parts.condition import Condition
 from peer.script.parts.divergence import Divergence
 from peer.script.steps import ScriptSteps
-from peer.status.script_flaws import HAS_STATISTICS, remedy_for
-from peer.train.client.notices import FAR_WORSE, SWINGS
+from peer.status.script_flaws import HAS_STATISTICS, SCRIPT_FLAWS, remedy_for
+from peer.train.client.notices import FAR_WORSE, SWINGS, Topic
 from peer.train.client.requests import Handlers, Mixed, SnapshotWritten
 from peer.train.client.version_requests import EvaluateModel, ModelFigures
 from peer.train.trainer.merges.figures import VersionFigures
@@ -44,6 +45,7 @@ class ResultCheck(Part):
         self._far_worse = Condition(FAR_WORSE._replace(do=remedy), trainer.learner.on_notice)
         self._own = math.nan  # the newest known score after local steps
         self._peak_loss = 0.0
+        self._hidden: Topic | None = None  # the notice about a flaw that may not leave the site
         self._mixed: deque[float] = deque(maxlen=RECENT)
 
     def handlers(self) -> Handlers:
@@ -74,9 +76,21 @@ class ResultCheck(Part):
         if figures is None or is_brief:
             return ModelFigures(figures)
         flaw = self._flaw(path, math.nan if figures.main is None else figures.main.value)
+        self._show_hidden(flaw)
         figures = replace(figures, statistics_flaw=self._statistics_flaw(flaw))
         figures = replace(figures, script_flaw=flaw, missed_epochs=self._steps.following.missed_epochs)
         return ModelFigures(self._learner.config.disclosure.redact(figures))
+
+    def _show_hidden(self, flaw: str) -> None:
+        """Show a flaw at this site if the version may not name it."""
+        disclosure = self._learner.config.disclosure
+        if flaw and not disclosure.allows(Source.HELD_OUT_SCORE):
+            says = f"At this site, {SCRIPT_FLAWS[flaw].says}. No other site sees this, because {disclosure.why_hidden}."
+            self._hidden = Topic("poor version", remedy_for(flaw, has_statistics=self._has_statistics))
+            self._learner.on_notice(self._hidden, says)
+        elif self._hidden is not None:
+            self._learner.on_notice(self._hidden, "")
+            self._hidden = None
 
     def _flaw(self, path: Path, score: float) -> str:
         """Return the key of `SCRIPT_FLAWS` for the model in `path`, or ""."""
@@ -85,8 +99,12 @@ class ResultCheck(Part):
         direction = self._loop.direction
         has_exploded = 0 < EXPLODED * direction.first_loss < direction.last_loss
         had_exploded = 0 < EXPLODED * direction.first_loss < self._peak_loss
-        size = self._trainer.part(Divergence)
+        size, growth = self._trainer.part(Divergence), self._steps.growth
         if (has_exploded and size.was_too_large) or (had_exploded and size.is_inflated):
+            return "outgrown"
+        gain = self._gain_of(score)
+        has_learned = gain > LOST_GAIN * abs(score)  # false without a score
+        if growth.has_burst and not has_learned:
             return "outgrown"
         if has_exploded and math.isnan(score):
             return "exploded"
@@ -95,7 +113,9 @@ class ResultCheck(Part):
         if self._loop.has_lost_scores:
             return "unjudged"
         if not self._is_far_worse(score):
-            return "unlearned" if -self._gain_of(score) > LOST_SCORE * abs(score) else ""
+            if -gain > LOST_SCORE * abs(score):
+                return "unlearned"
+            return "in vain" if growth.is_in_vain and not has_learned else ""
         if not self._loop.statistics.is_used:
             return "far worse"
         own = self._trainer.part(VersionFigures).evaluate(path, True, None).figures

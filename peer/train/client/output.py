@@ -22,12 +22,12 @@ class OutputSplitter:
     def __init__(self, on_line: Callable[[str], None], on_notice: NoticeHook) -> None:
         self.notice = on_notice
         self.num_dropped = 0
+        self.fed_at: float | None = None  # the time of the newest output
         self.kept: deque[str] = deque(maxlen=KEPT_LINES)
         self.watch: Callable[[str], None] = lambda _: None  # gets the dropped lines too
         self._on_line = on_line
         self._unfinished = bytearray()
         self._allowance = BURST_LINES
-        self._last_at: float | None = None
 
     def feed(self, data: bytes, now: float) -> None:
         self._refill(now)
@@ -43,9 +43,9 @@ class OutputSplitter:
             self._end_line()
 
     def _refill(self, now: float) -> None:
-        if self._last_at is not None:
-            self._allowance = min(BURST_LINES, self._allowance + LINES_PER_S * (now - self._last_at))
-        self._last_at = now
+        if self.fed_at is not None:
+            self._allowance = min(BURST_LINES, self._allowance + LINES_PER_S * (now - self.fed_at))
+        self.fed_at = now
 
     def _extend(self, data: bytes) -> None:
         self._unfinished += data[: MAX_LINE_BYTES - len(self._unfinished)]

@@ -11,7 +11,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import structlog
 import trio
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
-from peer.errors import ConfigError, StoreError, TrainerError
+from peer.errors import Cause, ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
@@ -35,6 +35,7 @@ from peer.train.failures import BY_SIGNAL, LACKS_GUARD, NO_GUARD, proves_missing
 
 STAND_IN = ("-P", "-u", "-m", "peer.script.stand_in")
 VERSION_WAIT_S = 60.0  # a version may need members that are failing, and the last lines must not wait for those
+HANG_IN_LAST_LINES = Cause("a hang in its last lines")
 
 log = structlog.get_logger()
 
@@ -79,6 +80,8 @@ class ScriptExecutor(ProcessExecutor):
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
         self._lacks_guard = False
+        self._awaits_wrapper = False
+        self._hang: TrainerError | None = None  # for which we have killed the last lines
         self.output.watch = self._note_line
 
     @property
@@ -96,6 +99,12 @@ class ScriptExecutor(ProcessExecutor):
         if self._serving is None:
             return ScriptStage.STARTING
         return ScriptStage.AFTER_LOOP if report.end.has_loop_ended else ScriptStage.IN_LOOP
+
+    @property
+    def runs_last_lines(self) -> bool:
+        """Whether the script's process runs, although it takes no more commands."""
+        script = self._script
+        return script is not None and (script is not self._worker or self._awaits_wrapper) and script.returncode is None
 
     @property
     def end(self) -> ScriptEndRecord:
@@ -195,6 +204,34 @@ class ScriptExecutor(ProcessExecutor):
         elif script is self._script:
             await self._end_script()
 
+    async def limit_last_lines(self, applies: Callable[[], bool]) -> NoReturn:
+        """Kill last lines that hang, at a time when `applies()`. That is their failure.
+
+        They have the limits of `SilenceTimeout`, and their output takes the place of heartbeats.
+        """
+        idle_s = self._patience.silence_s
+        before, began = None, 0.0
+        while True:
+            await trio.sleep(idle_s)
+            if (script := self._script) is None or not self.runs_last_lines:
+                before = None
+                continue
+            work, now = script.usage(), trio.current_time()
+            if before is None:
+                began = now
+            elif applies():
+                silent_s = now - max(began, self.output.fed_at or began)
+                if not work.is_busy_since(before, idle_s):
+                    self._kill_last_lines(script, f"used neither processor nor disk for {idle_s:.0f} s")
+                elif silent_s >= self._patience.most_s:
+                    self._kill_last_lines(script, f"printed nothing for {silent_s:.0f} s")
+            before = work
+
+    def _kill_last_lines(self, script: WorkerProcess, why: str) -> None:
+        says = f"the last lines were killed, because they have {why} while another job waited"
+        self._hang = TrainerError(f"{says}; if they need longer, raise train.hang_timeout_s", HANG_IN_LAST_LINES)
+        script.kill()
+
     async def aclose(self) -> None:
         try:
             await super().aclose()
@@ -213,12 +250,13 @@ class ScriptExecutor(ProcessExecutor):
             return await WorkerProcess.start(self.output, STAND_IN)
         self.num_starts += 1
         self.is_restarting = self._lacks_guard = False
+        self._hang = None
         self.output.kept.clear()
         self._report, self._has_final_model, self._stopped_at = protocol.ScriptReport(), False, None
         command = with_runner(self._command, self._folder)
         environment = self.environment | budget_variables(self._config)
         self._script = await WorkerProcess.start_script(
-            self.output, command, self.socket_places, self._take_news, environment, self._folder
+            self.output, command, self._config.folder, self.socket_places, self._take_news, environment, self._folder
         )
         return self._script
 
@@ -327,7 +365,7 @@ class ScriptExecutor(ProcessExecutor):
                 self._take_position(self._last_position)
         if returncode is None or not report.has_begun_last_lines or report.end.has_failed:
             return
-        if report.end.has_exited and not 0 < returncode < BY_SIGNAL:
+        if report.end.has_exited and self._hang is None and not 0 < returncode < BY_SIGNAL:
             return
         error = self._exit_error(returncode) if returncode else TrainerError(report.failure, report.cause)
         failure = str(error)
@@ -341,6 +379,8 @@ class ScriptExecutor(ProcessExecutor):
             self.output.notice("script_not_saved", str(error))
 
     def _exit_error(self, returncode: int) -> TrainerError:
+        if self._hang is not None:
+            return self._hang
         if self._lacks_guard:
             return TrainerError(NO_GUARD, LACKS_GUARD)
         if self._report.failure:
@@ -355,7 +395,11 @@ class ScriptExecutor(ProcessExecutor):
     async def _end(self) -> None:
         if (script := self._script) is self._worker:
             if script is not None and self._report.lacks_exit_code and not script.is_lost:
-                await script.listen()  # only the end of its wrapper has the code
+                self._awaits_wrapper = True
+                try:
+                    await script.listen()  # only the end of its wrapper has the code
+                finally:
+                    self._awaits_wrapper = False
             self._release, self._worker = None, None
             await self._end_script()
         await super()._end()

@@ -11,8 +11,6 @@ import socket
 import tempfile
 from pathlib import Path
 
-import psutil
-
 from peer.errors import TrainerError
 from peer.system.socket_paths import short_path
 
@@ -44,11 +42,6 @@ class ScriptSocket:
         except OSError:
             self.close()
             raise
-
-    def processes(self) -> list[psutil.Process]:
-        """Return the processes of this start on this machine. Those of a batch queue are not our descendants."""
-        found = psutil.process_iter(["environ"])
-        return [one for one in found if (one.info["environ"] or {}).get(SOCKET_VARIABLE) == str(self.path)]
 
     def close(self) -> None:
         self.listener.close()

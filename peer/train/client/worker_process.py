@@ -18,6 +18,7 @@ import trio
 
 from peer.advice import reader_variables
 from peer.errors import NO_CAUSE, Cause, TrainerError
+from peer.system.process_family import ProcessFamily
 from peer.train.client import protocol
 from peer.train.client.liveness import ResourceUsage, SilenceTimeout, process_tree, usage_of
 from peer.train.client.output import OutputSplitter
@@ -102,12 +103,14 @@ class WorkerProcess:
         connection: socket.socket | ScriptSocket,
         output: OutputSplitter,
         on_report: Callable[[protocol.ScriptNews], None] = lambda _: None,
+        family: ProcessFamily | None = None,
     ) -> None:
         self.pid = process.pid
         self.progress: protocol.CommandProgress | None = None
         self.is_lost = False  # it hangs or has broken the protocol
         self.cause = NO_CAUSE  # of that
         self._process = process
+        self._family = family
         self._script_socket = connection if isinstance(connection, ScriptSocket) else None
         self._connection = None if isinstance(connection, ScriptSocket) else _stream_of(connection)
         self._output = output
@@ -133,18 +136,21 @@ class WorkerProcess:
         cls,
         output: OutputSplitter,
         script: Sequence[str],
+        owner: Path,
         folders: Sequence[Path],
         on_report: Callable[[protocol.ScriptNews], None],
         environment: Mapping[str, str],
         working_folder: Path | None = None,
     ) -> WorkerProcess:
-        """Start a script, whose socket may be in one of `folders`. Raises `TrainerError`."""
+        """Start the only script of the folder `owner`. Its socket may be in one of `folders`. Raises `TrainerError`."""
         with _starting() as undo:
             listening = ScriptSocket(*folders)
             undo.callback(listening.close)
-            variables = _for_script(listening.path) | dict(environment)
+            family = ProcessFamily(owner)
+            undo.callback(family.close)
+            variables = _for_script(listening.path) | dict(environment) | family.variables
             process = await _open_process(list(script), variables, cwd=working_folder)
-        return cls(process, listening, output, on_report)
+        return cls(process, listening, output, on_report, family)
 
     @classmethod
     def adopt(cls, prewarmed: PrewarmedTrainer, output: OutputSplitter) -> WorkerProcess:
@@ -169,6 +175,10 @@ class WorkerProcess:
         except OSError, IndexError, ValueError:
             return None
         return pages * os.sysconf("SC_PAGE_SIZE")
+
+    def usage(self) -> ResourceUsage:
+        """Return the work that the process and its descendants have done."""
+        return usage_of(self.pid, self._family.processes() if self._family else ())
 
     async def call(self, command: protocol.Command, patience: SilenceTimeout) -> Answer:
         """Send `command` and return its answer. If the process ends, hangs or misbehaves, return the reason."""
@@ -207,12 +217,14 @@ class WorkerProcess:
         """Kill the process and its descendants, if it still runs."""
         if self.returncode is not None:
             return
-        family = [*process_tree(self.pid), *self._other_processes()]
+        tree = process_tree(self.pid)
         with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left
             os.killpg(self.pid, signal.SIGKILL)  # it leads a session, so the group has no other processes
-        for process in family:  # some have a separate session, such as torchrun's workers
+        for process in tree:  # some have a separate session, such as torchrun's workers
             with contextlib.suppress(psutil.Error):
                 process.kill()
+        if self._family is not None:
+            self._family.kill()
 
     async def end(self) -> int | None:
         """Kill the process and its descendants, read its last output, and close the pipes. Cannot be cancelled."""
@@ -223,6 +235,8 @@ class WorkerProcess:
                     await self._process.wait()
             with trio.move_on_after(_DRAIN_S):
                 await self._read_output()
+            if self._family is not None:  # only now, so that helpers such as `tee` can end by themselves
+                self._family.close()
             self._output.finish()
             assert self._process.stdout is not None
             await self._process.stdout.aclose()
@@ -283,7 +297,7 @@ class WorkerProcess:
             if patience.num_waiting:
                 began, before = trio.current_time(), None
                 continue
-            work = usage_of(self.pid, self._other_processes())
+            work = self.usage()
             silent_s = trio.current_time() - began
             if before is not None:
                 silence = f"no sign of life for {silent_s:.0f} s"
@@ -316,9 +330,6 @@ class WorkerProcess:
                 self._on_report(report)
             else:
                 self._answer = report
-
-    def _other_processes(self) -> list[psutil.Process]:
-        return [] if self._script_socket is None else self._script_socket.processes()
 
     def _stage(self) -> str:
         return f" (it was {self.progress.stage})" if self.progress else ""

@@ -92,3 +92,11 @@ async def test_a_site_without_samples_blocks_no_job(tmp_path, autojump_clock):
         assert north.counts(together)[0] == {"north", "south"}
         assert await world.ends(alone) == "failed"
         assert "no samples" in west.record(alone).error
+
+
+async def test_a_site_that_diverges_alone_is_named_and_makes_the_job_poor(tmp_path, autojump_clock):
+    async with sites_in(tmp_path, "founders", "founders") as world:
+        north, _ = world.sites
+        job = await north.submit("steep", "3", "diverges", "south", mode="alone")
+        assert await world.ends(job) == "poor"
+        assert north.row(job).detail == "south: its model comes from a training that has diverged"

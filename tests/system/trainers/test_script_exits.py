@@ -4,12 +4,9 @@ import math
 import os
 import random
 import stat
-import sys
 from contextlib import aclosing
 from pathlib import Path
-from subprocess import PIPE
 
-import psutil
 import pytest
 import trio
 
@@ -20,7 +17,7 @@ from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome, ScriptStage
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_executor import ScriptExecutor
-from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket, connect_to_daemon
+from peer.train.client.script_socket import ScriptSocket, connect_to_daemon
 from peer.train.client.version_requests import EvaluateModel, WriteModel
 from tests.system.trainers.test_script import SCRIPTS, config
 from tests.train.samples import values
@@ -138,14 +135,9 @@ async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes():
         assert (figures.script_flaw, device.num_starts, device.stage) == ("unjudged", 1, ScriptStage.ENDED)
 
 
-def test_the_socket_is_private_and_knows_the_processes_of_a_batch_queue(tmp_path):
+def test_the_socket_is_private(tmp_path):
     listening = ScriptSocket(tmp_path)
     assert stat.S_IMODE(listening.path.parent.stat().st_mode) == 0o700
-    command, environment = [sys.executable, "-uc", "print(); input()"], {SOCKET_VARIABLE: str(listening.path)}
-    with psutil.Popen(command, env=environment, stdin=PIPE, stdout=PIPE) as task:
-        task.stdout.readline()
-        assert [one.pid for one in listening.processes()] == [task.pid]
-        task.communicate(b"\n")
     listening.close()
     with pytest.raises(TrainerError, match="daemon's machine"):
         connect_to_daemon(str(listening.path))

@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from peer.script.script import Script
@@ -153,6 +154,60 @@ def test_without_a_score_a_tenfold_loss_is_a_flaw(tmp_path, losses, flaw):
     one = Site(tmp_path, new_swarm(), Script(nn.Linear(1, 1), 1, batch_size=1), losses)
     play([one], new_swarm())
     assert figures_of(one).script_flaw == flaw
+
+
+def growing_site(folder, steps, evaluate=None, swarm=None):
+    """Return a site whose rounds have two steps. Each of `steps` has the loss and the new weight."""
+    model = nn.Linear(1, 1, bias=False)
+
+    def loop():
+        for loss, weight in steps:
+            nn.init.constant_(model.weight, weight)
+            yield loss
+
+    script = Script(model, 2, evaluate, batch_size=1, higher_is_better=True if evaluate else None)
+    one = Site(folder, swarm or new_swarm(), script, loop())
+    play([one], swarm or new_swarm())
+    return one
+
+
+BURST = [(2.3, 1), (900, 500), (2.4, 500), (2.4, 500)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "score", "flaw"),
+    [
+        pytest.param(BURST, None, "outgrown", id="without a score"),
+        pytest.param(BURST, 0.11, "outgrown", id="with the score of guessing"),
+        pytest.param(BURST, 0.9, "", id="with a good score"),
+        pytest.param([*BURST, (0.5, 500), (0.5, 500)], None, "", id="a recovery"),
+        pytest.param([(2.3, 1), (1.0, 500), (0.5, 500), (0.5, 500)], None, "", id="large weights that fit"),
+        pytest.param([(0.7, 1), (1.5, 2), (3.0, 3), (3.0, 4)], None, "", id="an adversarial loss"),
+        pytest.param([(2.3, 1), (2.3, 5), (2.4, 9), (2.4, 30)], None, "in vain", id="slow growth is only a remark"),
+    ],
+)
+def test_a_training_that_is_ruined_from_its_first_round_is_found_without_other_sites(tmp_path, steps, score, flaw):
+    evaluate = score and (lambda model: score if model.weight.item() > 1 else 0.1)
+    assert figures_of(growing_site(tmp_path, steps, evaluate)).script_flaw == flaw
+
+
+def test_a_ruined_training_is_still_known_after_a_restart(tmp_path):
+    growing_site(tmp_path, BURST).trainer.close()
+    assert figures_of(growing_site(tmp_path, [])).script_flaw == "outgrown"
+
+
+@pytest.mark.parametrize("is_secret", [False, True])
+def test_a_flaw_that_may_not_leave_the_site_is_a_notice_there(tmp_path, is_secret):
+    one = growing_site(tmp_path, BURST)
+    one.trainer.learner.config = replace(one.trainer.learner.config, has_secret_merge=is_secret)
+    assert figures_of(one).script_flaw == ("" if is_secret else "outgrown")
+    assert any("has diverged" in detail for _, detail in one.notices) == is_secret
+
+
+@pytest.mark.parametrize(("flaw", "of_version"), [("outgrown", "diverged"), ("swings", "near chance")])
+def test_a_diverged_version_names_that_flaw_although_it_guesses(flaw, of_version):
+    guessing = SetFigures("accuracy", 0.1, 2.3, rows=500, num_classes=10)
+    assert flaw_of(guessing, [SiteFigures(script_flaw=flaw)]) == of_version
 
 
 @pytest.mark.parametrize(
