@@ -102,7 +102,6 @@ class Daemon:
     `executor` is None if the device does not train. `reach` is None on a network without routers. `memory` is a folder
     in RAM for small, short-lived models; with None they are written to disk. `offload` runs blocking work.
     A site of jobs has a `workload`, and each of its jobs has a `host`.
-    `present` are the settings in force, if they differ from `swarm`, which gives the swarm its id.
     """
 
     def __init__(
@@ -119,7 +118,6 @@ class Daemon:
         wall_clock: WallClock = SYSTEM_CLOCK,
         workload: Callable[[Daemon], Workload] | None = None,
         host: Host | None = None,
-        present: SwarmFile | None = None,
     ) -> None:
         self.host = host
         self._peer, self._swarm, self._identity = peer, swarm, identity
@@ -148,7 +146,6 @@ class Daemon:
         self.content = network.content
         self.admission = network.admission
         self.settings = network.settings
-        self.settings.present = present or self.settings.present
 
         # Learning
         folder = peer.store.folder
@@ -159,7 +156,7 @@ class Daemon:
         self.pauses = host.pauses if host else TrainingPauses(folder, peer.when) if may_train else None
         training_class = VersionedTraining if peer.attack.attack is None else HostileTraining
         self.versions = VersionService(self.parts, self.state, self.admission, training_class)
-        self.current = self._make_learning(present or swarm, executor)
+        self.current = self._make_learning(executor)
         self.node.layouts = LayoutChecker(
             transport,
             self.notices,
@@ -290,10 +287,10 @@ class Daemon:
 
     # Building the parts ----------------------------------------------------------------------------------------
 
-    def _make_learning(self, swarm: SwarmFile, executor: Executor | None) -> CurrentLearning:
+    def _make_learning(self, executor: Executor | None) -> CurrentLearning:
         return CurrentLearning(
             self.parts,
-            swarm,
+            self._swarm,
             executor,
             settings=self.settings,
             versions=self.versions,

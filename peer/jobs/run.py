@@ -7,13 +7,11 @@ from typing import NamedTuple
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from peer.advice import advising
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
-from peer.config.swarm_file import SwarmFile
 from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
@@ -23,7 +21,7 @@ from peer.flower.project import trainer_command
 from peer.jobs import solo
 from peer.jobs.ending import LOOK_S, JobEnding, fail_if_model_differs, until_trained
 from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
-from peer.jobs.job import MIN_DEADLINE_S, Job
+from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
@@ -137,8 +135,9 @@ class JobRun:
                 self._executor.give_role(only_measures=True)
             is_alone = bool(self.job.mode) or self.job.together == (self._own,)
             host = Host(self._policy, site.node.server.uplink, site.pauses, is_alone)
-            new_daemon = partial(Daemon, peer, swarm, identity, transport, self._executor, None, memory)
-            daemon = new_daemon(offload=site.node.offload, host=host, present=_hurried(swarm) if is_alone else None)
+            daemon = Daemon(
+                peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
+            )
             self._server = daemon.node.server
             async with trio.open_nursery() as nursery:
                 await nursery.start(daemon.run)
@@ -190,8 +189,3 @@ class JobRun:
         executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
         return executor
-
-
-def _hurried(swarm: SwarmFile) -> SwarmFile:
-    """Return the settings for a job's only member, whose rounds need not wait."""
-    return replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0, deadline_s=MIN_DEADLINE_S))

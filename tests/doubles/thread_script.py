@@ -228,8 +228,8 @@ class ThreadProcess:
 class ThreadScript(ScriptExecutor):
     """The daemon's executor for the script `main`."""
 
-    def __init__(self, config, main):
-        super().__init__(config, ["python", __file__])
+    def __init__(self, config, main, **options):
+        super().__init__(config, ["python", __file__], **options)
         self._new_process = partial(ThreadProcess, main)
         self.over_at = None  # when the daemon has first found the model final
 

@@ -53,7 +53,7 @@ from tests.train.script.sites import new_swarm
 NAMES = ("north", "south", "west", "east")
 CODE = {"train.py": CodeFile(b"print('a script')\n")}
 LOADING_S, EPOCH_S = 2.0, 2.0
-LAST_LINE_S = 5.0
+LAST_LINE_S = 1.0
 PATIENCE_S = 900.0
 NET = NetSettings(listen=(), dial_backoff_s=0.5, dial_backoff_max_s=4.0)
 SECRET = "record 4711"
@@ -73,7 +73,7 @@ class ThreadRun(JobRun):
         self._owner.runs.append((self.job, (peer.swarm.file.parent / "code" / "train.py").read_bytes()))
         config = train_config(peer, self.job.swarm_at(self._owner.id), self._owner.identity)
         script = self._owner.private_script if self.job.swarm.privacy.epsilon else self._owner.script
-        return ThreadScript(config, partial(script, self.job))
+        return ThreadScript(config, partial(script, self.job), hang_timeout_s=peer.train.hang_timeout_s)
 
 
 class Site:

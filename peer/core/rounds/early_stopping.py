@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 
 ABSENCE_S = 600.0  # enough for a reboot or an upgrade
+LONE_DEADLINE_S = 0.05  # of a round in which no neighbour can ever answer
 
 
 class IsolationDetector:

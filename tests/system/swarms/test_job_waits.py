@@ -8,7 +8,7 @@ from peer.train.client.liveness import FACTOR
 from tests.jobs.sites import EPOCH_S, LOADING_S, SECRET, sites_in, until
 from tests.wording import mentions
 
-HANG_S = 10.0
+HANG_S = 3.0
 
 
 async def in_last_lines(world, behaviour):
