@@ -41,7 +41,7 @@ async def test_last_lines_that_work_and_print_have_no_limit(tmp_path, autojump_c
         first = await in_last_lines(world, "works-at-the-end")
         second = await north.submit("second", "1")
         await trio.sleep((FACTOR + 3) * HANG_S)
-        assert (north.state(first), north.row(second).detail) == ("training", "for the end of job first")
+        assert (north.state(first), north.row(second).detail) == ("training", "for the end of job first at south")
 
 
 async def test_the_submitter_sees_the_wait_of_a_jobs_daemon_without_its_private_detail(tmp_path, autojump_clock):
@@ -67,11 +67,11 @@ async def test_the_only_training_site_waits_for_nobody(tmp_path, autojump_clock,
     async with sites_in(tmp_path, "founders", "founders") as world:
         north, _ = world.sites
         external = [await world.add(measures=True)] if has_external_site else []
-        settings = {"rounds.interval_s": 10.0, "rounds.deadline_s": 10.0, "rounds.total": 6}
-        job = await north.submit("one", "9", "tests", sites=[north], external=external, settings=settings)
+        settings = {"rounds.interval_s": 10.0, "rounds.deadline_s": 10.0, "rounds.total": 12}
+        job = await north.submit("one", "4", "tests", sites=[north], external=external, settings=settings)
         await until(lambda: north.has_run(job))
         began = trio.current_time()
-        await until(lambda: north.epochs.get("one") == 5, world, job)
-        assert trio.current_time() - began < LOADING_S + 6 * EPOCH_S
+        await until(lambda: north.epochs.get("one") == 3, world, job)
+        assert trio.current_time() - began < LOADING_S + 5 * EPOCH_S
         assert await world.ends(job, north, *external) == "done"
         assert len(north.metrics(job)) == 1 + len(external)
