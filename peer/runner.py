@@ -10,12 +10,14 @@ from collections.abc import Callable
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.layouts import ModelLayout
+from peer.core.rounds.early_stopping import LONE_DEADLINE_S
 from peer.errors import StoreError
 from peer.learning.factory import LearningFactory
 from peer.learning.gain import SiteGain
@@ -103,9 +105,12 @@ class CurrentLearning:
     def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> LearningLoop:
         for warning in warnings_of_swarm(self.swarm):
             log.warning("setting_unused", reason=warning)
+        swarm = self.swarm
+        if self._parts.is_alone:  # the only member of a job waits for nobody
+            swarm = replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0, deadline_s=LONE_DEADLINE_S))
         factory = LearningFactory(
             self._parts,
-            self.swarm,
+            swarm,
             executor,
             founded_rounds=self._settings.genesis.rounds.total,
             common=self.common.progress,
