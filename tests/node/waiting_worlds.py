@@ -57,6 +57,8 @@ class Plan(script_worlds.Plan):
 def plan_of(seed, rows, faults, *, recipe="hops", early=(), checkpoint_every_s=0.0, **settings):
     """Return a world with the settings of `swarm new`. A site without rows only measures."""
     values = {"rounds__start_members": sum(map(bool, rows)), "method__script_momentum": 0.8, **WAITING, **settings}
+    if recipe == "modest":  # rounds without steps would take no virtual time
+        values["rounds__interval_s"] = 0.05
     plan = script_worlds.plan_of(seed, rows, [], recipe=recipe, **values)
     return Plan(**vars(plan) | {"faults": faults}, early=early, checkpoint_every_s=checkpoint_every_s, recipe=recipe)
 
