@@ -1,17 +1,14 @@
 """Finds what an approved job lacks at this site: a program, packages, or data that fit. None of its code runs here."""
 
-import contextlib
-import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import trio
-from packaging.requirements import InvalidRequirement, Requirement
+from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from peer.config.components import has_flower_app
@@ -20,12 +17,11 @@ from peer.core.messages import PeerId
 from peer.installation import OLDEST_PYTHON, how_to_install_ours, is_ours, pip_install
 from peer.jobs.code import Code
 from peer.jobs.job import Job
+from peer.jobs.requirements import requirements_of
 from peer.release import numbers
 from peer.train.client.worker_process import search_path
-from peer.train.team.task_files import dependencies_of, path_exists
-from topology.text import NotTextError, encoding_of
+from peer.train.team.task_files import path_exists
 
-REQUIREMENTS = "requirements.txt"
 CHECK_S = 600.0  # reading a large table takes long
 CHECK = (sys.executable, "-P", "-m", "peer.cli.main", "job", "check")
 LIST_PACKAGES = """
@@ -131,22 +127,3 @@ async def _environment_of(python: Path, module: str, folder: Path) -> Environmen
         return msgspec.json.decode(listed.stdout, type=Environment)
     except msgspec.DecodeError:
         return None
-
-
-def requirements_of(job: Job, code: Code) -> Iterator[Requirement]:
-    """Yield the packages in the script's metadata (PEP 723), or else in `requirements.txt`."""
-    script = code.get(job.program.removeprefix("./"))
-    try:
-        lines = dependencies_of(script.content) if script else ()
-    except ValueError:
-        lines = ()
-    if not lines and REQUIREMENTS in code:
-        content = code[REQUIREMENTS].content
-        with contextlib.suppress(NotTextError):
-            text = content.decode(encoding_of(content), "replace")  # a comment may be in any code page
-            lines = tuple(re.sub(r"\\\r?\n", " ", text).splitlines())
-    for line in lines:
-        try:
-            yield Requirement(re.sub(r"(^|\s)(#|--).*", "", line).strip())
-        except InvalidRequirement:  # an option of pip, a path or an empty line
-            continue

@@ -12,7 +12,8 @@ from peer.errors import ConfigError, TrainerError
 from peer.installation import how_to_install_ours
 from peer.jobs.code import CodeFile
 from peer.jobs.failures import failure_of
-from peer.jobs.readiness import obstacle_of, requirements_of
+from peer.jobs.readiness import obstacle_of
+from peer.jobs.requirements import requirements_of
 from peer.train.failures import LACKS_GUARD, NO_GUARD, script_error, summary_of
 from tests.jobs.examples import CODE, job_of
 
