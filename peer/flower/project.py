@@ -3,8 +3,8 @@
 import re
 import sys
 import tomllib
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from peer.config.peer_file import FlowerConfig, FlowerSettings
@@ -13,6 +13,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 
+BUNDLED_TYPES = (".py", ".toml", ".md", ".yaml", ".yml", ".json", ".jsonl")  # Flower bundles no others
 _PAIR = re.compile(r"""([^\s=]+)=("(?:[^"\\]|\\.)*"|'[^']*'|\S*)""")
 
 
@@ -23,6 +24,12 @@ class FlowerProject(NamedTuple):
     server: str
     client: str
     config: FlowerConfig
+    included: tuple[str, ...] = ()  # the patterns of `fab-include`
+    excluded: tuple[str, ...] = ()  # those of `fab-exclude`
+
+    def includes(self, name: str) -> bool:
+        """Return whether the app asks for the file with this path in its bundle."""
+        return name.endswith(BUNDLED_TYPES) and _matches(name, self.included) and not _matches(name, self.excluded)
 
     def run_config(self, overrides: FlowerConfig) -> FlowerConfig:
         """Return the run config with other values. Raises `ConfigError` for an unknown key, as Flower does."""
@@ -43,8 +50,27 @@ def read_project(settings: FlowerSettings) -> FlowerProject:
     path = settings.app / "pyproject.toml"
     match read_toml(path, advice="name the folder of a Flower app"):
         case {"tool": {"flwr": {"app": {"components": {"serverapp": str(server), "clientapp": str(client)}} as app}}}:
-            return FlowerProject(settings.app, server, client, _flattened(app.get("config", {}), str(path)))
+            patterns = (_patterns_in(app, key, path) for key in ("fab-include", "fab-exclude"))
+            return FlowerProject(settings.app, server, client, _flattened(app.get("config", {}), str(path)), *patterns)
     raise ConfigError(f"{path}: not a Flower app; [tool.flwr.app.components] must name serverapp and clientapp")
+
+
+def _patterns_in(app: Mapping[str, Any], key: str, path: Path) -> tuple[str, ...]:
+    patterns = app.get(key, [])
+    if not (isinstance(patterns, list) and all(isinstance(pattern, str) for pattern in patterns)):
+        raise ConfigError(f'{path}: {key} must be a list of patterns, such as ["**/*.json"]')
+    return tuple(patterns)
+
+
+def _matches(name: str, patterns: Sequence[str]) -> bool:
+    """The patterns have the syntax of `.gitignore`, so the last matching one decides."""
+    path = PurePosixPath(name)
+    for pattern in reversed(patterns):
+        text = pattern.removeprefix("!").rstrip("/")
+        places = [*([] if pattern.endswith("/") else [path]), *path.parents[:-1]]
+        if any(place.full_match(text.lstrip("/") if "/" in text else f"**/{text}") for place in places):
+            return not pattern.startswith("!")
+    return False
 
 
 def trainer_command(settings: FlowerSettings, peer_file: Path) -> tuple[str, ...]:

@@ -130,12 +130,16 @@ def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
 
     site, names = _site_and_names(words)
     rows = []
+    earlier: dict[object, str] = {}
     with only_json(as_json) as show_json:
         for record in [_with_files(site, site.named(name, patience_s=ARRIVAL_S)) for name in names]:
             described = site.folders.job(record.row.id)
-            if described is not None and not record.row.has_ended and site.own in described.sites:
+            if described is not None and site.own not in described.sites:
+                click.echo(f"skipped    {record.row.name} needs no approval here, because it has other sites\n")
+                continue
+            if described is not None and not record.row.has_ended:
                 if record.post.stage != "declined" or not record.post.reason:
-                    show_job(site, record, described, read_code(site.folders.files, described))
+                    show_job(site, record, described, read_code(site.folders.files, described), earlier)
                 if not yes and not _agrees(f"Run {record.row.name} at this site?"):
                     click.echo(f"skipped    {record.row.name}\n")
                     continue

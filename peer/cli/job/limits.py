@@ -1,5 +1,6 @@
 """Checks that `job submit` itself sends no secret, and nothing that the site's limit forbids. Raises `ConfigError`."""
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from peer.config.peer_file import PeerFile
 from peer.errors import ConfigError
 from peer.jobs.code import Code
 from peer.planning.plan import SwarmRequest
+from peer.quoting import escape_unprintable
 
 OTHER_DEVICE = "submit it from a device without that limit"
 
@@ -21,6 +23,16 @@ def check_words(words: Sequence[str]) -> None:
             f"the command seems to have {secret}, and all members would see it; let the script read it at each site,"
             " from a file or from a variable of the daemon's environment"
         )
+
+
+def check_text(words: Sequence[str]) -> None:
+    """Reject a command or options with bytes that are no text."""
+    for word in words:
+        try:
+            word.encode()
+        except UnicodeEncodeError:
+            shown = escape_unprintable(os.fsencode(word).decode(errors="backslashreplace"))
+            raise ConfigError(f"{shown}: this argument is not UTF-8, so the sites cannot read it") from None
 
 
 def check_task_code(code: Code, includes: Sequence[str]) -> None:

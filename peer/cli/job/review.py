@@ -1,7 +1,10 @@
 """Shows an operator all that an approval covers. The facts come from the job's description, and no code of it runs."""
 
 import difflib
+import itertools
+import posixpath
 import shlex
+import textwrap
 from collections.abc import Iterable, Iterator
 
 import click
@@ -19,26 +22,34 @@ from peer.jobs.consent import columns_of, disclosures_of, why_not_exact
 from peer.jobs.folder import CODE
 from peer.jobs.job import DATA, Job
 from peer.jobs.records import JobRecord
+from peer.jobs.requirements import requirements_of
 from peer.quoting import escape_unprintable, listed
 
 RIGHTS = "Approved code has all rights of this user. It can read, change and send all that you can on this device."
 MAX_LINES, MAX_WIDTH = 200, 300  # of the difference; `job diff` has no limit
+MAX_FILE_LINES, FOLDER_WIDTH = 16, 105  # more files share the lines of their folders
 EXACT = "Exact figures of this site's records leave it. The job's noise does not cover them."
 
 
-def show_job(site: Site, record: JobRecord, job: Job, code: Code) -> None:
-    """Print the command, the files, their changes since the last approval, and what will leave the site."""
-    before = _last_approved(site)
+def show_job(site: Site, record: JobRecord, job: Job, code: Code, earlier: dict[object, str]) -> None:
+    """Print the command, the files, their changes since the last approval, and what will leave the site.
+
+    `earlier` collects the long parts that one command has printed, with their jobs' names. They are printed once.
+    """
+    name, before = record.row.name, _last_approved(site)
     show_lines(heading_lines(record.row))
     show_lines(_terms(site, record, job))
-    show_lines(file_lines(code, before))
+    first = earlier.setdefault(job.code.sha256, name) if code else name
+    show_lines(file_lines(code, before) if first == name else iter([("files", f"the same as those of {first}")]))
     if code:
         folder = site.folder_of(record) / (CODE if job.is_script else "")
         show_lines(iter([("", f"Read them in {shlex.quote(str(folder))}")]))
-    show_lines(("also gets", f"{name}, {bytes_(one.size_bytes)}") for name, one in job.task_files.items())
-    if code and before is not None:
-        _show_changes(before, code, command_for(f"job diff {record.row.name}", site.folder))
-    show_lines(_leaving(site, record, job))
+    show_lines(("also gets", f"{file}, {bytes_(one.size_bytes)}") for file, one in job.task_files.items())
+    if code and before is not None and first == name:
+        _show_changes(before, code, command_for(f"job diff {name}", site.folder))
+    leaving = tuple(_leaving(site, job))
+    first = earlier.setdefault((leaving, job.audience), name)
+    show_lines(iter(leaving if first == name else [("sends", f"the same as {first}")]))
     if code or job.command:
         click.echo(RIGHTS)
 
@@ -63,16 +74,36 @@ def _terms(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]
 
 
 def file_lines(code: Code, before: Code | None = None) -> Iterator[tuple[str, str]]:
-    """Yield a line for each file. With `before`, one line counts the files that are neither new nor changed."""
-    shown = {name: file for name, file in sorted(code.items()) if before is None or before.get(name) != file}
-    width = max(map(len, shown), default=0)
-    lines = []
-    for name, file in shown.items():
-        change = "" if before is None else "changed" if name in before else "new"
-        lines.append(f"{name:<{width}}  {bytes_(len(file.content)):>8}  {change}".rstrip())
-    if unchanged := sorted(code.keys() - shown.keys()):
+    """Yield the name of each file. With `before`, one line counts the files that are neither new nor changed."""
+    changes = {
+        name: "" if before is None else "changed" if name in before else "new"
+        for name, file in sorted(code.items())
+        if before is None or before.get(name) != file
+    }
+    lines = list((_line_for_each if len(changes) <= MAX_FILE_LINES else _lines_by_folder)(code, changes))
+    if unchanged := sorted(code.keys() - changes.keys()):
         lines.append(f"unchanged: {listed(unchanged)}")
     return (("files" * (not number), line) for number, line in enumerate(lines))
+
+
+def _line_for_each(code: Code, changes: dict[str, str]) -> Iterator[str]:
+    width = max(map(len, changes), default=0)
+    for name, change in changes.items():
+        yield f"{name:<{width}}  {bytes_(len(code[name].content)):>8}  {change}".rstrip()
+
+
+def _lines_by_folder(code: Code, changes: dict[str, str]) -> Iterator[str]:
+    yield f"{len(changes):,} with {bytes_(sum(len(code[name].content) for name in changes))}"
+    for folder, names in itertools.groupby(sorted(changes, key=posixpath.split), posixpath.dirname):
+        files = ", ".join(posixpath.basename(name) + f" ({changes[name]})" * bool(changes[name]) for name in names)
+        line = f"{folder or '.'}/: {files}"
+        yield from textwrap.wrap(line, FOLDER_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+
+
+def package_lines(job: Job, code: Code) -> Iterator[tuple[str, str]]:
+    """Yield the packages for which a site waits."""
+    if job.is_script:
+        yield "packages", listed([f"{one.name}{one.specifier}" for one in requirements_of(job, code)], 12)
 
 
 def show_all_changes(site: Site, code: Code) -> None:
@@ -119,12 +150,12 @@ def _difference(name: str, old: CodeFile, new: CodeFile) -> Iterator[str]:
     yield from changes or [f"+++ {name} differs only in its line ends or its mode"]
 
 
-def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]:
+def _leaving(site: Site, job: Job) -> Iterator[tuple[str, str]]:
     swarm = job.swarm
-    yield "sends", "at most these, to the job's sites and its submitter:"
-    is_exact = not _why_not_exact(site, job)
-    yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo, is_exact=is_exact))
-    if columns := columns_of(swarm):
+    sent = disclosures_of(job, is_solo=site.own in job.solo, is_exact=not _why_not_exact(site, job))
+    yield "sends", "at most these, to the job's sites and its submitter:" if sent else "no figure of its records"
+    yield from (("", f"- {one}") for one in sent)
+    if sent and (columns := columns_of(swarm)):
         yield "", f"These come from the columns {', '.join(columns)}."
     if site.own in job.solo:
         yield "", "No model and no pooled value leaves this site."
@@ -139,7 +170,7 @@ def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str
     details = "with its message" if site.peer.jobs.shares_errors else "without its message"
     if swarm.privacy.is_on and not site.peer.jobs.shares_errors:
         details = "only if it is in the script's syntax or first imports"
-    yield "", f"All members see the state of job {record.row.name} here, and the type and line of a failure, {details}."
+    yield "", f"All members see the job's state here, and the type and line of a failure, {details}."
 
 
 def external_lines(site: Site, job: Job) -> Iterator[tuple[str, str]]:

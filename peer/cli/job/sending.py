@@ -1,5 +1,6 @@
 """Chooses the files that a job sends. Only code travels, unless the user includes more."""
 
+import enum
 import fnmatch
 import glob
 import os
@@ -9,6 +10,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -21,14 +23,43 @@ from peer.errors import ConfigError
 from peer.jobs.code import MAX_CODE_BYTES, MAX_FILES, Code, CodeFile, check_path
 from peer.jobs.job import DATA
 from peer.jobs.records import JOBS, JOURNAL_FILE
+from peer.jobs.requirements import REQUIREMENTS, requirement_files
 from peer.quoting import escape_unprintable, listed
 from peer.system.atomic import plain_reason
 from peer.train.client.script_runner import place_of_file
 
 PATTERNS = ("*.py", "*.yaml", "*.yml", "*.toml", "requirements*.txt")
-INSTALLED = ("__pycache__", "site-packages", "dist-packages", "node_modules")  # folders
+OF_TOOLS = (
+    ".git",
+    ".gitattributes",
+    ".github",
+    ".gitignore",
+    ".gitkeep",
+    "__pycache__",
+)  # no user expects them to travel
+INSTALLED = ("site-packages", "dist-packages", "node_modules")  # folders
 OF_ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")  # an entry that marks its folder as one
 MAX_ENTRIES = 200_000  # that are looked at
+
+
+class Reason(enum.Enum):
+    """Why a file stays, in the words for users."""
+
+    NO_CODE = "no code"
+    HIDDEN = "hidden"
+    IGNORED = "ignored by git"
+    LINK = "links"
+    SECRET = "with a secret"  # noqa: S105
+    ENVIRONMENT = "environments"
+    PRIVATE = "data and devices"
+
+
+class Selection(NamedTuple):
+    """The files of the folder `root` that travel, and the others. A path that ends in "/" is a whole folder."""
+
+    root: Path
+    code: Code
+    left_out: dict[str, Reason]
 
 
 class Private:
@@ -37,6 +68,7 @@ class Private:
     def __init__(self, site: PeerFile, root: Path) -> None:
         self._root = root.resolve()
         self._places: set[Path] = set()
+        self._known: dict[Path, bool] = {}
         self._add(site)
         if (root / PEER_FILE).is_file():
             self._add(read_peer_file(root / PEER_FILE))
@@ -51,32 +83,56 @@ class Private:
 
     def has(self, path: Path) -> bool:
         """Return whether a file or folder, or the target of its link, is private or is in a private folder."""
-        real = path.resolve()
-        folders = [one for one in (real, *real.parents) if not self._root.is_relative_to(one)]
-        is_of_device = any(os.path.lexists(folder / PEER_FILE) for folder in folders)
-        return is_of_device or not self._places.isdisjoint((real, *real.parents))
+        return self._has_real(path.resolve())
+
+    def _has_real(self, real: Path) -> bool:
+        if (is_private := self._known.get(real)) is None:
+            is_device = os.path.lexists(real / PEER_FILE) and not self._root.is_relative_to(real)
+            is_private = is_device or real in self._places or (real != real.parent and self._has_real(real.parent))
+            self._known[real] = is_private
+        return is_private
 
 
-def code_in(root: Path, site: PeerFile, includes: Sequence[str]) -> Code:
-    """Read the files of the folder `root` that a job sends. Raises `ConfigError`."""
+def select(
+    root: Path, site: PeerFile, includes: Sequence[str], is_of_app: Callable[[str], bool] = lambda _: False
+) -> Selection:
+    """Read the files of the folder `root` that a job sends. `is_of_app` knows further ones. Raises `ConfigError`."""
     private = Private(site, root)
-    found = list(_walk(root, root, private, _is_code))
-    usual = set(found) - _ignored_by_git(root, found)
+    entries = dict(_walk(root, root, private))
+    visible = {name for name, reason in entries.items() if reason is None}
+    found = {name for name in visible if _is_code(name) or is_of_app(name)}
+    usual = found - _ignored_by_git(root, found)
     included = {name for pattern in includes for name in _included(root, pattern, private)}
     named = named_in(root, includes)
-    names = {name for name in usual if _target_of(root, name) in usual}
-    names |= {name for name in included if name in named or not _leads_to_hidden_file(root / name)}
-    if links := sorted((usual | included) - names):
-        _warn(f"These links lead to files that do not travel, so they need --include: {listed(links)}")
     try:
+        usual |= _included_requirements(root, usual | included, visible)
+        names = {name for name in usual if _target_of(root, name) in usual}
+        names |= {name for name in included if name in named or not _leads_to_hidden_file(root / name)}
         _check_size(root, names)
         code = {name: CodeFile((root / name).read_bytes(), os.access(root / name, os.X_OK)) for name in sorted(names)}
     except OSError as error:
         raise ConfigError(f"{error.filename}: cannot be read: {plain_reason(error)}") from None
     secrets = secrets_in(code, named)
     for name, secret in secrets.items():
-        _warn(f"{name} stays here, because it seems to have {secret}. To send it: --include {shlex.quote(name)}")
-    return {name: file for name, file in code.items() if name not in secrets}
+        warn(f"{name} stays here, because it seems to have {secret}. To send it: --include {shlex.quote(name)}")
+    reasons = {
+        name: reason or (Reason.IGNORED if name in found else Reason.NO_CODE) for name, reason in entries.items()
+    }
+    reasons |= dict.fromkeys(usual | included, Reason.LINK)
+    sent = names | {f"{folder}/" for name in names for folder in Path(name).parents}
+    left_out = {name: reason for name, reason in reasons.items() if name not in sent}
+    if links := sorted(name for name, reason in left_out.items() if reason is Reason.LINK):
+        warn(f"These links lead to files that do not travel, so they need --include: {listed(links)}")
+    code = {name: file for name, file in code.items() if name not in secrets}
+    return Selection(root, code, left_out | dict.fromkeys(secrets, Reason.SECRET))
+
+
+def _included_requirements(root: Path, chosen: set[str], visible: set[str]) -> set[str]:
+    """Return the files that `-r` names, if the job has `requirements.txt`."""
+    if REQUIREMENTS not in chosen:
+        return set()
+    files = requirement_files(lambda name: (root / name).read_bytes() if name in visible else b"")
+    return (files.keys() & visible) - chosen
 
 
 def named_in(root: Path, includes: Sequence[str]) -> set[str]:
@@ -99,7 +155,8 @@ def _leads_to_hidden_file(path: Path) -> bool:
     return path.is_symlink() and any(part.startswith(".") and part != ".." for part in way.parts)
 
 
-def _warn(text: str) -> None:
+def warn(text: str) -> None:
+    """Print a warning that may quote users' text."""
     click.echo(escape_unprintable(f"warning {text}"), err=True)
 
 
@@ -109,8 +166,8 @@ def _is_code(name: str) -> bool:
     return is_listed or any(fnmatch.fnmatchcase(base, pattern) for pattern in PATTERNS)
 
 
-def _walk(folder: Path, root: Path, private: Private, is_wanted: Callable[[str], bool]) -> Iterator[str]:
-    """Yield the visible files below `folder`, except those of environments and private ones."""
+def _walk(folder: Path, root: Path, private: Private) -> Iterator[tuple[str, Reason | None]]:
+    """Yield each file below `folder`, with any reason against it. A folder with such a reason is not entered."""
     num_entries = 0
     for parent, folders, files in os.walk(folder):
         num_entries += len(folders) + len(files)
@@ -118,15 +175,25 @@ def _walk(folder: Path, root: Path, private: Private, is_wanted: Callable[[str],
             raise ConfigError(
                 f"{folder}: has over {MAX_ENTRIES:,} files; submit from a folder with only the job's code"
             )
-        folders[:] = [name for name in folders if _is_own_folder(Path(parent, name), private)]
-        for path in (Path(parent, name) for name in files if not name.startswith(".")):
-            if is_wanted(name := path.relative_to(root).as_posix()) and path.is_file() and not private.has(path):
-                yield name
+        reasons = {name: _reason_against(Path(parent, name), private) for name in folders if name not in OF_TOOLS}
+        folders[:] = [name for name, reason in reasons.items() if reason is None]
+        place = Path(parent).relative_to(root)
+        yield from ((f"{place / name}/", reason) for name, reason in reasons.items() if reason)
+        for name in (name for name in files if name not in OF_TOOLS):
+            yield str(place / name), _reason_against(Path(parent, name), private)
 
 
-def _is_own_folder(path: Path, private: Private) -> bool:
-    is_environment = path.name in INSTALLED or any(os.path.lexists(path / name) for name in OF_ENVIRONMENTS)
-    return not (path.name.startswith(".") or is_environment or private.has(path))
+def _reason_against(path: Path, private: Private) -> Reason | None:
+    if private.has(path):
+        return Reason.PRIVATE
+    is_folder = path.is_dir()
+    if is_folder and (path.name in INSTALLED or any(os.path.lexists(path / name) for name in OF_ENVIRONMENTS)):
+        return Reason.ENVIRONMENT
+    if path.name.startswith("."):
+        return Reason.HIDDEN
+    if is_folder:
+        return Reason.LINK if path.is_symlink() else None
+    return None if path.is_file() else Reason.NO_CODE
 
 
 def _included(root: Path, pattern: str, private: Private) -> set[str]:
@@ -141,7 +208,8 @@ def _included(root: Path, pattern: str, private: Private) -> set[str]:
             raise ConfigError(f"--include {pattern}: lies outside {root}; copy it into that folder")
         if private.has(path):
             continue
-        names.update(_walk(path, root, private, bool) if path.is_dir() else [path.relative_to(root).as_posix()])
+        entries = _walk(path, root, private) if path.is_dir() else [(path.relative_to(root).as_posix(), None)]
+        names.update(name for name, reason in entries if reason is None)
     if not names:
         raise ConfigError(f"--include {pattern}: has only this site's data or a device's files, which never travel")
     return names
@@ -152,7 +220,7 @@ def _ignored_by_git(root: Path, names: Collection[str]) -> set[str]:
     git = shutil.which("git")
     if git is None:
         if (root / ".gitignore").exists():
-            _warn("git is not installed, so .gitignore has no effect. Check the list of files.")
+            warn("git is not installed, so .gitignore has no effect. Check the list of files.")
         return set()
     check = ["check-ignore", "--stdin", "-z"]
     given = b"\0".join(map(os.fsencode, names))
@@ -178,16 +246,9 @@ def _check_size(root: Path, names: Collection[str]) -> None:
 
 
 def check_command(command: Sequence[str], code: Code, root: Path) -> None:
-    """Raise `ConfigError` if the script would be missing at the sites. Warn of other files that the command names."""
-    script_at = place_of_file(command)
-    for place, word in enumerate(command):
-        path = word.partition("=")[2] if word.startswith("-") else word
-        name = os.path.normpath(path)
-        if not path or DATA in word or name in code or any(one.startswith(f"{name}/") for one in code) or name == ".":
-            continue
-        if place == script_at:
-            cause = "is not among the job's files; name it by its path in this folder, or add it with --include"
-            raise ConfigError(f"{word}: {cause if os.path.exists(root / path) else 'no such file in this folder'}")  # noqa: PTH110  takes any length
-        if os.path.exists(root / path) and (place or not Path(path).is_absolute()):  # noqa: PTH110
-            advice = f"For each site's data, write {DATA}. Other files need --include."
-            _warn(f"The command names {path}, which does not travel. {advice}")
+    """Raise `ConfigError` if the script would be missing at the sites."""
+    place = place_of_file(command)
+    if place is None or DATA in (script := command[place]) or os.path.normpath(script) in code:
+        return
+    cause = "is not among the job's files; name it by its path in this folder, or add it with --include"
+    raise ConfigError(f"{script}: {cause if os.path.exists(root / script) else 'no such file in this folder'}")  # noqa: PTH110  takes any length

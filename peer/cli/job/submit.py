@@ -13,11 +13,12 @@ from click.core import ParameterSource
 
 from peer.advice import advising
 from peer.cli.job import limits
+from peer.cli.job.left_out import left_out_lines, show_references
 from peer.cli.job.members import chosen_sites, heirs_among
 from peer.cli.job.modes import can_be_measured, check_mode, check_plan, mode_of
 from peer.cli.job.output import only_json
-from peer.cli.job.review import external_lines, file_lines
-from peer.cli.job.sending import check_command, code_in
+from peer.cli.job.review import external_lines, file_lines, package_lines
+from peer.cli.job.sending import Selection, check_command, select, warn
 from peer.cli.job.site import LOOK_S, Site
 from peer.cli.job_view import show_lines
 from peer.cli.scripts import WithScript
@@ -44,11 +45,13 @@ from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
 from peer.core.jobs.posts import Mode
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
+from peer.flower.project import read_project
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
 from peer.jobs.folder import STATE
 from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
 from peer.jobs.records import JobRecord
+from peer.jobs.requirements import tools_in
 from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.trial import wants_trial
@@ -84,9 +87,19 @@ HAS_FILES = ("unapproved", "approved", "ready", "training")
 @click.option("--alone", is_flag=True, help="Each site trains by itself, and sends only its metrics.")
 @click.option("--measure", is_flag=True, help="No site trains. Each measures the model of --from, or the script's own.")
 @click.option("--include", multiple=True, metavar="PATH", help="Also send this file, folder or pattern. Repeatable.")
+@click.option("--try", "tries", is_flag=True, help="Run the job's files here up to the first steps, and send nothing.")
+@click.option(
+    "--try-data",
+    "data",
+    type=click.Path(path_type=Path, exists=True),
+    metavar="PATH",
+    help="Do --try with these data, instead of this site's.",
+)
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults, and ask nothing.")
 @json_option
-def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any) -> None:
+def submit(
+    folder: Path, as_json: bool, include: tuple[str, ...], tries: bool, data: Path | None, **options: Any
+) -> None:
     """Send a job to the sites of the swarm in DIR (default: here). Only a founder can do this, while its daemon runs.
 
     A job is a script, a table, a Python file or a Flower app. In a command, {data} is each site's own path:
@@ -99,38 +112,54 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
     files with 10 MB. It leaves out devices, this site's data, environments, hidden files, and what git ignores.
     A file with an evident token or password stays too, unless --include names it.
 
+    --try finds a missing file or a typo before any site reads the job. It needs no running daemon.
+
     The same job with --alone shows what each site gains. With --measure, it shows how good a model is at each site.
 
     Submitting approves the job at this site. The other sites decide for themselves.
     """
     with only_json(as_json) as show_json, advising(is_job=True):
+        tries = tries or data is not None
+        if as_json and tries:
+            raise click.UsageError("--try makes no job; leave out --json")
         limits.check_words([*options["script"], *options["param"], *options["run_config"], *options["settings"]])
+        limits.check_text([*options["script"], *_given_options()])
         site = Site(folder)
-        members = _members(site)
+        data = data.absolute() if data else site.peer.data.path
         name = _name_for(site, options.pop("name"))
         origin = _origin(site, options.pop("origin"))
         chosen, min_sites = options.pop("sites"), options.pop("min_sites")
         mode = mode_of(alone=options.pop("alone"), measure=options.pop("measure"))
-        call, request = _requested(site, name, origin, options)
+        call, request = _requested(site, name, origin, data, options)
         check_mode(mode, call, request)
-        sites = chosen_sites(members, chosen, mode, needs_data=_needs_data(call, request, origin, site))
+        reads_data = _needs_data(call, request, origin, site)
+        if tries:
+            sites, min_sites = [_site_of_trial(site, lacks_data=reads_data and not data)], None
+        else:
+            sites = chosen_sites(_members(site), chosen, mode, needs_data=reads_data)
         if origin is not None:
             sites = heirs_among(sites, site, origin, are_named=bool(chosen))
         needed = [one for one in sites if mode == "measure" or not one.only_measures]
         if min_sites and min_sites > len(needed):
             raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in needed])}")
-        code = _script_code(site, call, include)
+        selection = _script_files(site, call, include)
         request = dataclasses.replace(request, start_members=min_sites or len(needed))
-        plan = _plan(site, call, request, needed, mode)
+        plan = _plan(site, call, request, needed, has_notes=not (mode or tries))
         check_plan(mode, plan.swarm)
-        if not (call.script or call.flower):
-            code = _task_code(plan)
-            limits.check_task_code(code, include)
-        if mode != "measure":
+        if selection is None:
+            selection = _task_files(plan)
+            limits.check_task_code(selection.code, include)
+        if mode != "measure" and not tries:
             note_new_pool(call.origins)
         sites = sites if can_be_measured(plan.swarm) else needed
-        job, files = _described(site, call, plan, code, sites, origin, mode)
-        _confirm(site, job, code, sites, asks=not call.yes)
+        job, files = _described(site, call, plan, selection.code, sites, origin, mode)
+        if tries:
+            from peer.cli.job.trial import try_job
+
+            _show_files(job, selection)
+            try_job(job, files, site.peer, data)
+            return
+        _confirm(site, job, selection, sites, asks=not call.yes)
         with site.folders.in_outbox(job, files) as outbox:
             row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
         click.echo(f"submitted  {row.name}")
@@ -149,6 +178,12 @@ def _members(site: Site) -> SiteList:
         if all(one.is_known for one in members.sites if one.is_online) or time.monotonic() > deadline:
             return members
         time.sleep(LOOK_S)
+
+
+def _site_of_trial(site: Site, *, lacks_data: bool) -> SiteRow:
+    if lacks_data:
+        raise ConfigError("--try: this device has no data; name a sample with --try-data PATH")
+    return SiteRow(peer=site.own, name="this site", is_online=True, is_known=True, trains=True, has_data=True)
 
 
 def _name_for(site: Site, given: str | None) -> str:
@@ -183,7 +218,7 @@ def _origin(site: Site, name: str | None) -> JobRecord | None:
 
 
 def _requested(
-    site: Site, name: str, origin: JobRecord | None, options: dict[str, Any]
+    site: Site, name: str, origin: JobRecord | None, data: Path | None, options: dict[str, Any]
 ) -> tuple[Invocation, SwarmRequest]:
     """Return what `swarm new` would get for this job."""
     app = options.pop("flower")
@@ -195,7 +230,7 @@ def _requested(
         public_schema=options.pop("public_schema"),
         yes=options.pop("yes") or not is_terminal(),
         script=options.pop("script"),
-        flower=app and _local_app(site, app),
+        flower=app and _local_app(site, app, data),
         run_config=options.pop("run_config"),
     )
     settings = settings_in(options.pop("settings"))
@@ -206,19 +241,19 @@ def _requested(
         task = request.task or (None if call.script or call.flower else "table")
         request = dataclasses.replace(request, task=task, method=request.method or DEFAULT)
     check_options(call, request, trains=True)
-    _check_program(site, call, request, origin)
+    _check_program(site, call, request, origin, data)
     reads_data = not (call.script or call.flower) and _needs_data(call, request, origin, site)
-    if reads_data and site.peer.data.path and limits.may_read_data(site.peer, request):
-        call = call._replace(data=str(site.peer.data.path))
+    if reads_data and data and limits.may_read_data(site.peer, request):
+        call = call._replace(data=str(data))
     return call, request
 
 
-def _local_app(site: Site, folder: Path) -> FlowerSettings:
+def _local_app(site: Site, folder: Path, data: Path | None) -> FlowerSettings:
     """Return the app as this site would run it, for the trial."""
     own = site.peer.flower
-    data = str(site.peer.data.path or "")
+    path = str(data or "")
     config = {
-        key: one.replace(DATA, data) if isinstance(one, str) else one for key, one in (own.node_config or {}).items()
+        key: one.replace(DATA, path) if isinstance(one, str) else one for key, one in (own.node_config or {}).items()
     }
     return FlowerSettings(app=folder, python=own.python or site.peer.jobs.python, node_config=config)
 
@@ -230,7 +265,9 @@ def _earlier_settings(site: Site, origin: JobRecord) -> SwarmFile:
     return job.swarm
 
 
-def _check_program(site: Site, call: Invocation, request: SwarmRequest, origin: JobRecord | None) -> None:
+def _check_program(
+    site: Site, call: Invocation, request: SwarmRequest, origin: JobRecord | None, data: Path | None
+) -> None:
     old = _earlier_settings(site, origin) if origin else None
     if old is not None and has_flower_app(old) != bool(call.flower):
         need = "add --flower APP_FOLDER" if has_flower_app(old) else "leave out --flower"
@@ -240,7 +277,7 @@ def _check_program(site: Site, call: Invocation, request: SwarmRequest, origin: 
         raise click.UsageError("the job needs its command at the end, such as: -- python train.py {data}")
     is_fitted = bool(task) and not is_file(task) and reads_local_data(ComponentSpec(task))
     limits.check_request(site.peer, call, request, is_fitted_to_data=is_fitted)
-    if is_fitted and old is None and not site.peer.data.path:
+    if is_fitted and old is None and not data:
         raise ConfigError(
             f"the task {task} is fitted to the submitter's data, and this device has none; submit a script, "
             "or set data.path in its peer.toml to a sample with the same columns"
@@ -255,25 +292,30 @@ def _needs_data(call: Invocation, request: SwarmRequest, origin: JobRecord | Non
     return is_file(request.task or "") or reads_local_data(ComponentSpec(request.task or ""))
 
 
-def _script_code(site: Site, call: Invocation, includes: Sequence[str]) -> Code:
-    if not (call.script or call.flower):
-        return {}
-    root = call.flower.app if call.flower and call.flower.app else Path.cwd()
-    code = code_in(root, site.peer, includes)
-    if call.script:
-        check_command(call.script, code, root)
-    elif "pyproject.toml" not in code:
-        raise ConfigError(f"{root}: its pyproject.toml is missing, or is not among the files that travel")
-    return code
+def _script_files(site: Site, call: Invocation, includes: Sequence[str]) -> Selection | None:
+    if call.flower:
+        app = read_project(call.flower)
+        selection = select(app.folder, site.peer, includes, app.includes)
+        if "pyproject.toml" not in selection.code:
+            raise ConfigError(f"{app.folder}: its pyproject.toml is not among the files that travel")
+        return selection
+    if not call.script:
+        return None
+    selection = select(Path.cwd(), site.peer, includes)
+    check_command(call.script, selection.code, selection.root)
+    return selection
 
 
-def _task_code(plan: SwarmPlan) -> Code:
+def _task_files(plan: SwarmPlan) -> Selection:
     file = plan.task.files.get("file")
     files = {file.path.name: file.content, **plan.task.modules} if file else {}
-    return {name: CodeFile(content) for name, content in files.items()}
+    root = file.path.absolute().parent if file else Path.cwd()
+    return Selection(root, {name: CodeFile(content) for name, content in files.items()}, {})
 
 
-def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[SiteRow], mode: Mode) -> SwarmPlan:
+def _plan(
+    site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[SiteRow], *, has_notes: bool
+) -> SwarmPlan:
     """The submitter leads the job if it trains, because it is online now."""
     request, plan = ask_and_draft(call, request, trains=bool(call.data or call.script or call.flower))
     ask_for_consent(call, plan)
@@ -284,7 +326,7 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
     plan = plan.founded_by(leader.peer, request)
     if not (plan.swarm.rounds.versions or plan.swarm.rounds.total):
         raise ConfigError("this method has no versions, so its job needs a last round, such as --set rounds.total=100")
-    if not mode:  # the notes are about the exchange of models
+    if has_notes:  # they are about the exchange of models
         show_notes(request, plan, 0.0)
     return plan
 
@@ -337,7 +379,7 @@ def _given_options() -> Iterator[str]:
                 yield from (option.opts[0], Path(one).name if name in ("test", "start") else str(one))
 
 
-def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks: bool) -> None:
+def _confirm(site: Site, job: Job, selection: Selection, sites: Sequence[SiteRow], *, asks: bool) -> None:
     budget = JobBudget(site.peer.store.folder)
     if site.own in job.sites and (objection := budget.objection(job, site.peer.train.max_epsilon)):
         raise ConfigError(f"this site's train.max_epsilon rules out the job, because {objection}")
@@ -346,10 +388,20 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
     )
     needs_all = job.min_sites == len(job.together or job.sites)
     show_lines(iter([("sites", names + ("" if needs_all else f"; {job.min_sites} must take part"))]))
-    show_lines(file_lines(code))
+    _show_files(job, selection)
     show_lines(external_lines(site, job))
     if asks and not click.confirm("Submit this job?", default=True):
         raise ConfigError("nothing was sent")
+
+
+def _show_files(job: Job, selection: Selection) -> None:
+    show_lines(file_lines(selection.code))
+    show_lines(left_out_lines(selection))
+    show_lines(package_lines(job, selection.code))
+    show_references(selection, job.command or [job.program] * bool(selection.code), can_include=job.is_script)
+    if job.is_script and (tools := tools_in(job, selection.code)):
+        warn(f"Each site waits until it has {listed(tools)}, which only developers seem to need.")
+        click.echo("        Move such packages to a file that no site reads, such as requirements-dev.txt.", err=True)
 
 
 def _handed_over(site: Site, row: JobRow) -> JobRow:

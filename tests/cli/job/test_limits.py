@@ -45,6 +45,8 @@ def submit(clinic, monkeypatch):
         (("--task", "patients.py", "--param", "public=north.csv"), "max_epsilon … north.csv … own data"),
         (("--flower", "."), "max_epsilon … first arrays"),
         (("--", "python", "train.py", "--password", "hunter2"), "password … all members … read it at each site"),
+        (("--", "python", "train.py", "caf\udce9"), "caf … not UTF-8"),
+        (("--task", "patients.py", "--param", "city=caf\udce9"), "city=caf … not UTF-8"),
         (("--task", "patients.py", "--param", "api_key=hunter2"), "password … all members"),
     ],
 )

@@ -5,9 +5,11 @@ import subprocess
 
 import pytest
 
-from peer.cli.job.sending import check_command, code_in
+from peer.cli.job.sending import check_command, select
+from peer.config.peer_file import FlowerSettings
 from peer.config.reading import read_peer_file
 from peer.errors import ConfigError
+from peer.flower.project import read_project
 from peer.jobs.code import MAX_CODE_BYTES
 from tests.wording import mentions
 
@@ -40,7 +42,7 @@ def root(tmp_path):
 
 
 def sent(root, *includes, site="north"):
-    return list(code_in(root, read_peer_file(root / site / "peer.toml"), includes))
+    return list(select(root, read_peer_file(root / site / "peer.toml"), includes).code)
 
 
 def test_devices_data_environments_and_hidden_files_stay(root):
@@ -87,12 +89,9 @@ def test_the_error_for_too_much_names_the_largest_file(root):
         sent(root)
 
 
-def test_a_command_must_find_its_files_at_the_sites(root, capsys):
-    code = code_in(root, read_peer_file(root / "north" / "peer.toml"), ())
-    check_command(["python", "./train.py", "{data}", "--config=conf/model.yaml", "conf", "--out", "."], code, root)
-    assert not capsys.readouterr().err
-    check_command(["python", "train.py", "--vocab=vocab.json", "data"], code, root)
-    assert capsys.readouterr().err.count("does not travel") == 2
+def test_a_command_must_find_its_script_at_the_sites(root):
+    code = dict.fromkeys(SENT)
+    check_command(["python", "./train.py", "{data}"], code, root)
     for script, cause in ("trian.py", "no such file"), (str(root / "train.py"), "path in this folder"):
         with pytest.raises(ConfigError, match=cause):
             check_command(["python", "-u", script], code, root)
@@ -116,3 +115,45 @@ def test_a_file_with_a_secret_travels_only_by_its_name(root, name, capsys):
     assert mentions(warning, f"{name} stays … password … line 2 … --include {name}")
     assert "hunter2" not in warning
     assert name in sent(root, f"./{name}")
+
+
+def test_a_link_to_a_folder_gets_a_warning_unless_it_leads_to_data(root, capsys):
+    (root.parent / "shared").mkdir()
+    (root.parent / "shared" / "layers.py").touch()
+    (root / "shared").symlink_to(root.parent / "shared")
+    (root / "rows").symlink_to(root / "data")
+    assert sent(root) == SENT
+    assert capsys.readouterr().err.endswith("need --include: shared/\n")
+    assert sent(root, "shared") == sorted([*SENT, "shared/layers.py"])
+    assert not capsys.readouterr().err
+
+
+def test_requirements_bring_the_files_that_they_include(root):
+    (root / "requirements.txt").write_text("-r conf/base.in\n-r patients.csv\n-r .env\n-r ../outside.txt\n-r gone")
+    (root / "conf" / "base.in").write_text("-r more.txt")
+    (root / "conf" / "more.txt").touch()
+    (root.parent / "outside.txt").touch()
+    assert sent(root) == sorted([*SENT, "conf/base.in", "conf/more.txt"])
+
+
+@pytest.mark.parametrize(
+    ("patterns", "added"),
+    [
+        ("", []),
+        ('fab-include = ["*.json"]', ["conf/deep/b.json", "vocab.json"]),
+        ('fab-include = ["/*.json"]', ["vocab.json"]),
+        ('fab-include = ["conf/"]', ["conf/deep/b.json"]),
+        ('fab-include = ["conf/*.json", "vocab.json/"]', []),
+        ('fab-include = ["**", "!vocab.*"]', ["conf/deep/b.json"]),
+        ('fab-include = ["**/*.json"]\nfab-exclude = ["deep"]', ["vocab.json"]),
+    ],
+)
+def test_an_app_brings_the_files_of_its_bundle_and_no_data(root, patterns, added):
+    (root / "conf" / "deep").mkdir()
+    for name in ("conf/deep/b.json", "conf/rows.csv", "conf/.hidden.json", "data/rows.json"):
+        (root / name).touch()
+    components = 'components = {serverapp = "a:server", clientapp = "a:client"}'
+    (root / "pyproject.toml").write_text(f"[tool.flwr.app]\n{components}\n{patterns}")
+    app = read_project(FlowerSettings(app=root))
+    code = select(root, read_peer_file(root / "north" / "peer.toml"), (), app.includes).code
+    assert list(code) == sorted([*SENT, *added])
