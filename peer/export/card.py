@@ -6,9 +6,18 @@ import msgspec
 
 from peer.config.toml_text import toml_value
 from peer.evaluation.exports import PROVENANCE_FILE
-from peer.evaluation.metrics import EvaluationResult
+from peer.evaluation.metrics import EvaluationResult, format_metric
 from peer.quoting import in_markdown
+from peer.status.metrics import MetricsTable
 from peer.versions.origin import Origin
+
+
+class Score(msgspec.Struct, frozen=True, kw_only=True):
+    """The figure that has chosen a version, and all metrics of each site."""
+
+    metric: str
+    value: float | None
+    metrics: MetricsTable
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +35,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     version_hash: str = ""  # SHA-256 of the version's file in the store, hex
     notes: tuple[str, ...] = ()  # that a reader must know about this model
     origin: Origin | None = None  # how the version was made
+    score: Score | None = None  # of the version of a script or a job
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
@@ -51,7 +61,8 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
     if provenance.version is not None:
         at = f", version {provenance.version}{at}"
     largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
-    measured = [f"- {in_markdown(_in_words(found))}" for found in largest_first] or [NOT_MEASURED]
+    measured = [f"- {in_markdown(_in_words(found))}" for found in largest_first]
+    measured += _score_lines(provenance.score) if provenance.score else []
     classes = ", and the names of the classes" if provenance.classes else ""
     origin = f"by the members of swarm {provenance.swarm_id[:16]}."
     if provenance.version_hash:
@@ -65,7 +76,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
             f"This model was trained with Murmuration {origin}",
             "",
             *(f"- {in_markdown(note)}" for note in provenance.notes),
-            *measured,
+            *(measured or [NOT_MEASURED]),
             *([STATISTICS[provenance.statistics]] if provenance.statistics else []),
             "- it can reveal some of the data that it was trained on",
             f"- `{PROVENANCE_FILE}` has these facts for programs{classes}",
@@ -74,6 +85,13 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
             *(_origin_lines(provenance.origin, provenance.version) if provenance.origin else []),
         ]
     )
+
+
+def _score_lines(score: Score) -> list[str]:
+    lines = score.metrics.in_words(len(score.metrics.sites))
+    if score.value is not None:
+        lines.insert(0, f"the version's score: {score.metric} {format_metric(score.metric, score.value)}")
+    return [f"- {in_markdown(line)}" for line in lines]
 
 
 def _origin_lines(origin: Origin, version: int | None) -> list[str]:

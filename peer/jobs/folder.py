@@ -23,6 +23,7 @@ from peer.errors import ConfigError
 from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.code import write_code
 from peer.jobs.job import DATA, Job
+from peer.jobs.provenance import HASHES_FILE, save_hashes
 from peer.jobs.results import RESULT_FILE, saved_versions
 from peer.learning.trainer_setup import MEAN_FILE
 from peer.script.files import FOLDER, LAYOUT, LAYOUT_COPIES
@@ -43,7 +44,7 @@ CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
 NO_LIMIT = 2**60  # a finished job's store has only its version
-OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, MEAN_FILE)
+OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, HASHES_FILE, MEAN_FILE)
 KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 
@@ -98,7 +99,8 @@ def write_files(folder: Path, job: Job, own: PeerId, store_folder: Path) -> None
     """Write the job's files as its id covers them, and undo any change. Raises `ConfigError` for unsafe ones."""
     code = read_code(store_folder, job)
     with as_store_errors(folder):
-        make_private(folder / (CODE if job.is_script else STATE))
+        for name in (STATE, CODE) if job.is_script else (STATE,):
+            make_private(folder / name)
     atomic_write(folder / SWARM_FILE, swarm_toml(job.swarm_at(own)).encode())
     if job.is_script:
         write_code(code, folder / CODE)
@@ -106,6 +108,7 @@ def write_files(folder: Path, job: Job, own: PeerId, store_folder: Path) -> None
         write_code(code, folder)
     else:
         raise ConfigError("the job has other files than its settings name")
+    save_hashes(code, folder / STATE)
     for name, attachment in job.task_files.items():
         content = read_attachment(store_folder, attachment)
         with as_store_errors(folder / name):

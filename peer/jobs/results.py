@@ -26,6 +26,7 @@ from peer.store.record import write_record
 from peer.store.state_files import POOLED_FILE
 from peer.system.atomic import atomic_write
 from peer.versions.ledger import LEDGER_FILE, Ledger, Partners, SavedMetrics, SavedVersions, read_ledger
+from peer.versions.origin import recorded_features
 
 RESULT_FILE = "job-result"  # in the job's state folder
 MAX_RESULT_BYTES = 64 * 1024**2
@@ -42,6 +43,7 @@ class ResultFile(msgspec.Struct, frozen=True, array_like=True):
     pooled: tuple[PoolResult, ...]
     used: frozenset[str] | None  # as in `PoolRecord`
     metrics: tuple[SavedMetrics, ...] = ()
+    features: dict[str, float] | None = None  # of the method, as in `Stint`; None: unknown
 
 
 class Result(NamedTuple):
@@ -84,8 +86,19 @@ def local_result(job: Job, state: Path) -> Result | None:
     layout = find_layout(state / "snapshots", saved.space_of(saved.current)) if job.is_script else None
     pooled = read_pooled(state)
     public = layout and layout.public
-    file = ResultFile(job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used, ledger.metrics)
+    features = recorded_features(saved, saved.current)
+    file = ResultFile(
+        job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used, ledger.metrics, features
+    )
     return Result(msgspec.msgpack.encode(file), file, saved.current)
+
+
+def features_in_result(state: Path) -> dict[str, float] | None:
+    """Return `ResultFile.features` of a job's state folder, or None without a readable result."""
+    try:
+        return msgspec.msgpack.decode((state / RESULT_FILE).read_bytes(), type=ResultFile).features
+    except OSError, ValueError:
+        return None
 
 
 def read_result(content: bytes, job: Job, posted: JobResult) -> Result:

@@ -3,14 +3,16 @@
 Both are handed on. So a command has no secrets here, and no folders of absolute paths.
 """
 
+import math
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from peer.config.components import SCRIPT_TASK
-from peer.config.in_effect import settings_in_effect
+from peer.config.features import features_of
+from peer.config.in_effect import HELD_SQUARES, settings_in_effect
 from peer.config.swarm_file import SwarmFile, read_canonical
 from peer.core.versions.lineage import maker_of, makers_of
 from peer.core.versions.log import Version
@@ -21,6 +23,17 @@ from peer.train.team.task_files import task_files
 from peer.versions.ledger import SavedVersions
 
 NO_RECORD = "has no record of its training, because it took no local steps, or had a release before 0.11.0"
+SCRIPT_MOMENTUM = "method.script_momentum"
+
+
+class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What each site of a job and its submitter know, also without having run it."""
+
+    name: str
+    id: str  # hex
+    command: tuple[str, ...] = ()
+    sha256: dict[str, str] = {}  # of each file, by its path
+    features: dict[str, float] | None = None  # as in `Stint`, from the site that has sent the result
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,7 +41,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 
     command: str = ""
     processes: int = 1
-    sha256: dict[str, str] = {}  # of a script's main file, or of a task's Python files, by their names
+    sha256: dict[str, str] = {}  # of a script's main file, a task's Python files, or all files of a job, by their names
     optimizers: tuple[OptimizerDescription, ...] = ()  # at the start of the run
     libraries: dict[str, str] = {}
 
@@ -42,6 +55,9 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     lacks_bytes: bool  # the device has sent more than `sent_bytes`, as after a kill of its daemon
     settings: dict[str, Any]  # those in effect, by their paths
     knows_features: bool  # False: `settings` may have features that the script has turned off
+    features: dict[str, float] = {}  # those known to be in effect, by `Feature.name`
+    job: str = ""  # its name at this device
+    job_id: str = ""  # hex
 
     @property
     def about_settings(self) -> str:
@@ -55,7 +71,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
 
     def facts(self, version: int | None) -> list[tuple[str, str]]:
         """Return all but the settings as names and plain texts. `version` is the number of the described one."""
-        facts = []
+        facts = [("job", f"{self.job}, with the id {self.job_id}")] if self.job_id else []
         if self.recorded_for is None:
             facts.append(("this site", NO_RECORD))
         elif self.recorded_for != (version or 0):
@@ -68,22 +84,55 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         return facts
 
 
-def origin_of(saved: SavedVersions, version: Version, job_command: Sequence[str] = ()) -> Origin:
-    """Describe the training of a version's model. A job's submitter knows the `job_command` without having run it."""
+def origin_of(saved: SavedVersions, version: Version, job: JobFacts | None = None) -> Origin:
+    """Describe the training of a version's model."""
     maker = maker_of(saved.log, version)
     swarm = read_canonical(maker.settings)
     recorded = next(filter(saved.stints, makers_of(saved.log, version)), None)
     stints = saved.stints(recorded) if recorded else []
-    features = {name: value for one in stints for name, value in one.features.items()}
-    unrecorded = Stint(b"", 0, 0, ScriptDescription(without_secrets(job_command)))
+    reported = recorded_features(saved, version)
+    if reported is None and job:
+        reported = job.features
+    if reported is None and swarm.task.name != SCRIPT_TASK:
+        reported = {one.name: float(one.value) for one in features_of(swarm).asked() if one}
+    features = None if reported is None else _in_effect(reported, swarm, maker)
+    settings = settings_in_effect(swarm, features)
+    unrecorded = Stint(b"", 0, 0, ScriptDescription(without_secrets(job.command if job else ())))
+    programs = [_program_of(one, swarm) for one in stints or [unrecorded]]
+    if job:  # its members are those of the sites' swarm, whatever its own settings say
+        settings = _without_membership(settings)
+        programs[-1] = msgspec.structs.replace(programs[-1], sha256=job.sha256 or programs[-1].sha256)
     return Origin(
-        programs=tuple(_program_of(one, swarm) for one in stints or [unrecorded]),
+        programs=tuple(programs),
         recorded_for=recorded.number if recorded else None,
         sent_bytes=sum(one.sent_bytes for one in stints) if stints else None,
         lacks_bytes=any(one.lacks_bytes for one in stints),
-        settings=settings_in_effect(swarm, features if recorded == maker else None),
-        knows_features=recorded == maker or swarm.task.name != SCRIPT_TASK,
+        settings=settings,
+        knows_features=features is not None,
+        features=features or {},
+        job=job.name if job else "",
+        job_id=job.id if job else "",
     )
+
+
+def recorded_features(saved: SavedVersions, version: Version) -> dict[str, float] | None:
+    """Return the features with which this device has trained a version's model, or None if it has not done that."""
+    stints = saved.stints(maker_of(saved.log, version))
+    return {name: value for one in stints for name, value in one.features.items()} if stints else None
+
+
+def _in_effect(reported: Mapping[str, float], swarm: SwarmFile, version: Version) -> dict[str, float]:
+    """Keep the possible values. A script reports the momentum without its limit for a round in which it was alone."""
+    possible = {HELD_SQUARES, *(one.name for one in features_of(swarm).asked())}
+    features = {name: value for name, value in reported.items() if name in possible and 0 < value < math.inf}
+    if features.get(SCRIPT_MOMENTUM) == swarm.method.script_momentum and swarm.task.name == SCRIPT_TASK:
+        limit = 1 - sum(one.share**2 for one in version.contributors)
+        features[SCRIPT_MOMENTUM] = min(swarm.method.script_momentum, limit)
+    return {name: value for name, value in features.items() if value > 0}
+
+
+def _without_membership(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {path: one for path, one in settings.items() if not path.startswith("membership.")}
 
 
 def commands_of(saved: SavedVersions, version: Version) -> tuple[str, ...]:
@@ -94,7 +143,7 @@ def commands_of(saved: SavedVersions, version: Version) -> tuple[str, ...]:
 
 def exported(origin: Origin) -> Origin:
     """Leave out the settings that name members, and the task's lists, such as the categories of a table."""
-    settings = {path: one for path, one in origin.settings.items() if not path.startswith("membership.")}
+    settings = _without_membership(origin.settings)
     for path in ("task", "topology"):
         plain = {key: one for key, one in settings.get(path, {}).items() if not isinstance(one, list | dict)}
         if plain:

@@ -1,19 +1,25 @@
 """The description of a version has only the settings in effect, and a paragraph that fits its task and protocol."""
 
+import math
 from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import astuple, replace
 
+from aggregation.features import Feature
+from peer.config.features import features_of
 from peer.config.in_effect import settings_in_effect
 from peer.config.swarm_file import PrivacySettings, canonical
 from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
+from peer.core.versions.metrics import SiteMetrics
 from peer.export.card import Provenance, _readme
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.status.site_figures import SetFigures, SiteFigures
 from peer.status.stints import OptimizerDescription, ScriptDescription, Stint
-from peer.versions.ledger import Ledger, SavedVersions
-from peer.versions.origin import commands_of, exported, origin_of
+from peer.versions.ledger import Ledger, SavedMetrics, SavedVersions
+from peer.versions.origin import JobFacts, commands_of, exported, origin_of
+from peer.versions.report.exchange import FEATURES
 from peer.versions.report.methods import methods_paragraph
 from peer.versions.report.version_page import VersionPage
 from tests.node.version_worlds import identity_of
@@ -21,6 +27,8 @@ from tests.wording import mentions
 
 HOSTILE = "<img src=x>[a](b)"
 SCORE = SetFigures("accuracy", 0.9, 0.1, 0)
+JOB = JobFacts(name="wide", id="1d", command=("python", "a.py", "{data}", "--key=abc"), sha256={"conf/a.yaml": "cd34"})
+WITH_ADAM = {"hops": 1, "weights by rows": 1, "method.script_momentum": 0.3, "method.squares_every": 4}
 
 
 def swarm_of(task="script", **request):
@@ -28,7 +36,7 @@ def swarm_of(task="script", **request):
     return plan_swarm(request).founded_by(identity_of(0, 0).peer_id, request).swarm
 
 
-def saved_with(swarm, models="a", stints=()):
+def saved_with(swarm, models="a", stints=(), metrics=()):
     """Return versions of two sites. The digest of each entry is its number."""
     entries = []
     for number, model in enumerate(models, 1):
@@ -39,7 +47,7 @@ def saved_with(swarm, models="a", stints=()):
         signed = tuple(SignedEvaluation(peer, version.model, figures=next(figures)) for peer in "AB")
         entry = LogEntry(entries[-1][0] if entries else b"", ("A",), version, evaluations=signed)
         entries.append((bytes([number]), msgspec.msgpack.encode(entry)))
-    ledger = Ledger(tuple(entries), stints=stints)
+    ledger = Ledger(tuple(entries), stints=stints, metrics=metrics)
     return SavedVersions(Path("missing"), ledger.log("A"), ledger)
 
 
@@ -49,8 +57,8 @@ def stint_of(base, first_round, *words):
     return Stint(base, first_round, 0, script, {"torch": "2.5"}, {}, 1000)
 
 
-def paragraph(saved):
-    return methods_paragraph(saved, saved.current, origin_of(saved, saved.current), "north", "ε = 3")
+def paragraph(saved, job=None):
+    return methods_paragraph(saved, saved.current, origin_of(saved, saved.current, job), "north", "ε = 3")
 
 
 def test_a_script_has_only_the_features_that_it_has_used():
@@ -81,10 +89,11 @@ def test_a_version_has_the_commands_that_made_its_model():
     assert "for version 1" in dict(origin_of(saved, third).facts(3))["this site"]
 
 
-def test_a_jobs_submitter_has_only_the_command():
+def test_a_jobs_submitter_has_the_command_and_the_hashes():
     saved = saved_with(swarm_of())
-    facts = dict(origin_of(saved, saved.current, ("python", "a.py", "{data}", "--key=abc")).facts(1))
+    facts = dict(origin_of(saved, saved.current, JOB).facts(1))
     assert facts.pop("command") == "python a.py '{data}' '--key=***'"
+    assert (facts.pop("job"), facts.pop("SHA-256 of conf/a.yaml")) == ("wide, with the id 1d", "cd34")
     assert list(facts) == ["this site"]
 
 
@@ -138,3 +147,43 @@ def test_the_paragraph_follows_the_protocol(asked, said, unsaid):
     text = paragraph(saved_with(swarm_of("digits-mlp", **asked)))
     assert said in text
     assert unsaid not in text
+
+
+def test_the_paragraph_names_only_the_features_that_ran_at_a_site_and_at_the_submitter():
+    with_adam = saved_with(swarm_of(), stints=(replace(stint_of(b"", 0, "a.py"), features=WITH_ADAM),))
+    with_sgd = saved_with(swarm_of(), stints=(replace(stint_of(b"", 0, "a.py"), features={"hops": 1}),))
+    words = "in 5 rounds … averaged their models, weighted by … momentum of 0.3 … Every 4 rounds … second moments"
+    assert mentions(paragraph(with_adam), words)
+    assert mentions(paragraph(saved_with(swarm_of()), replace(JOB, features=WITH_ADAM)), words)
+    assert not any(word in paragraph(with_sgd) for word in ("moment", "four bits", "last two"))
+    assert "no record of the momentum" in paragraph(saved_with(swarm_of()), JOB)
+
+
+def test_each_feature_that_changes_the_result_has_a_sentence():
+    names = {one.name for one in astuple(features_of(swarm_of())) if isinstance(one, Feature)}
+    assert names - FEATURES.keys() == {"hops", "weights by rows", "rounds.leaves"}
+
+
+@pytest.mark.parametrize(
+    ("method", "words"),
+    [("monna", "mixing rule “nna” (f = … running mean of about 8"), ("sgp", "algorithm “push-sum”")],
+)
+def test_the_paragraph_has_the_parts_of_another_method(method, words):
+    assert mentions(paragraph(saved_with(swarm_of("digits-mlp", method=method))), words)
+
+
+def test_a_jobs_settings_have_the_momentum_in_effect_and_no_members():
+    saved = saved_with(swarm_of())
+    reported = {"method.script_momentum": 0.8, "method.squares_every": math.inf, "seed": 7.0}
+    settings = origin_of(saved, saved.current, replace(JOB, features=reported)).settings
+    assert (settings["method.script_momentum"], settings["seed"]) == (1 - 0.75**2 - 0.25**2, swarm_of().seed)
+    assert {"method.changes", "method.squares_every", "membership.admission", "membership.founder"}.isdisjoint(settings)
+
+
+def test_the_paragraph_has_the_test_figures_and_keeps_an_external_site_apart():
+    metrics = tuple(
+        SavedMetrics(peer, peer, SiteMetrics(1, b"a" * 32, test=(("accuracy", value),), is_external=peer == "C"))
+        for peer, value in zip("ABC", (0.8, 0.6, 0.5), strict=True)
+    )
+    text = paragraph(saved_with(swarm_of(), metrics=metrics))
+    assert mentions(text, "test sets, it had accuracy 70.0 % … external site … accuracy 50.0 %")

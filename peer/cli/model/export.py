@@ -34,7 +34,7 @@ from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import describe_error
 
 if TYPE_CHECKING:
-    from peer.export.card import Provenance
+    from peer.export.card import Provenance, Score
     from peer.export.script_folder import ScriptExport
     from peer.export.writing import PreparedExport
     from peer.inference.model import StoredModel
@@ -219,18 +219,32 @@ def _provenance(device: ModelSource, stored: StoredModel | StoredScript, form: s
         notes=stored.notes,
         version_hash=stored.version.sha256.hex() if stored.version else "",
         origin=_origin(device, stored),
+        score=_score(device, stored),
     )
 
 
+def _score(device: ModelSource, stored: StoredModel | StoredScript) -> Score | None:
+    """All members have these figures already."""
+    from peer.export.card import Score
+    from peer.versions.ledger import SavedVersions
+
+    if stored.version is None or not (device.swarm.task.name == SCRIPT_TASK or device.peer.jobs.site):
+        return None
+    row = SavedVersions.of(device.peer).row(stored.version)
+    return Score(metric=row.metric, value=row.value, metrics=row.metrics) if row.metrics.columns else None
+
+
 def _origin(device: ModelSource, stored: StoredModel | StoredScript) -> Origin | None:
+    from peer.jobs.provenance import facts_of
     from peer.versions.ledger import SavedVersions
     from peer.versions.origin import exported, origin_of
 
     if stored.version is None:
         return None
     job = record_of(device.peer.swarm.file.parent, device.peer)
+    facts = facts_of(job.row, device.peer.store.folder) if job else None
     try:
-        return exported(origin_of(SavedVersions.of(device.peer), stored.version, job.row.command if job else ()))
+        return exported(origin_of(SavedVersions.of(device.peer), stored.version, facts))
     except ConfigError as error:  # the version has settings of a newer release
         click.echo(f"the export does not say how the version was made: {error}", err=True)
         return None

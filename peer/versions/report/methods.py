@@ -1,16 +1,22 @@
 """Writes a short paragraph about a version, for the methods of a paper. It is plain text."""
 
+import re
+from collections.abc import Iterator
+
 from peer.config.components import SCRIPT_TASK, has_flower_app
-from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile, read_canonical
 from peer.core.versions.lineage import maker_of, parent_of
 from peer.core.versions.log import Version
+from peer.status.metrics import UNKNOWN, MetricsTable
+from peer.status.site_figures import MISSING_IDEAS
 from peer.status.stints import OptimizerDescription
 from peer.status.versions import VersionRow
 from peer.versions.ledger import SavedVersions
 from peer.versions.origin import Origin
+from peer.versions.report.exchange import exchange_sentences
 
 RATES = ("max_lr", "initial_lr", "lr")  # a scheduler adds the first two, and may have lowered the last one
+MAX_FIGURES = 4  # of one set of rows; the table of metrics has all
 
 
 def methods_paragraph(saved: SavedVersions, version: Version, origin: Origin, own_name: str, privacy: str) -> str:
@@ -27,10 +33,12 @@ def methods_paragraph(saved: SavedVersions, version: Version, origin: Origin, ow
         "The first weights came from a given model." if has_start else "",
         _program(swarm, origin, own_name, is_recorded=origin.recorded_for == maker.number),
         _steps(saved, maker, has_parent=parent is not None),
-        _exchange(swarm) if has_mixed else "",
+        *(exchange_sentences(swarm, origin, 0 if parent else maker.round) if has_mixed else ()),
+        *_deviations(saved, maker),
         _merge(maker) if has_mixed else "",
         f"Training had differential privacy: {privacy}." if swarm.privacy.is_on else "",
         _result(saved.row(version).headline),
+        *_tests(saved.row(version).metrics),
     ]
     return " ".join(filter(None, sentences))
 
@@ -78,17 +86,14 @@ def _steps(saved: SavedVersions, version: Version, *, has_parent: bool) -> str:
     return f"Each site did {_span(counts, ',')} local steps{earlier}." if counts else ""
 
 
-def _exchange(swarm: SwarmFile) -> str:
-    method, protocol = swarm.method, swarm.protocol.name
-    traits = traits_of(protocol)
-    if is_secret(swarm.protocol):
-        return "The sites trained separately, and then averaged their models by secure aggregation."
-    if not traits.all_members_train:
-        return f"In each round, a sample of the sites trained, and their models were combined (protocol “{protocol}”)."
-    parts = f"algorithm “{method.algorithm.name}”, graph “{swarm.topology.name}”"
-    if traits.mixes_in_rounds:
-        return f"The sites trained in rounds, and exchanged updates (mixing rule “{method.mixer.name}”, {parts})."
-    return f"The sites exchanged updates asynchronously (protocol “{protocol}”, {parts})."
+def _deviations(saved: SavedVersions, version: Version) -> Iterator[str]:
+    """Yield how single sites have departed from the method."""
+    sites = saved.figures(version).values()
+    for idea, (lacks, _) in MISSING_IDEAS.items():
+        if count := sum(one.missing_idea == idea for one in sites):
+            yield f"At {count} of {len(sites)} sites, the script {lacks}."
+    if count := sum(one.has_local_statistics for one in sites):
+        yield f"At {count} of {len(sites)} sites, batch normalisation kept local statistics."
 
 
 def _merge(version: Version) -> str:
@@ -108,9 +113,30 @@ def _result(row: VersionRow) -> str:
         figure = figure.replace("metric", "a score of", 1)
     if not row.rows:
         figure += " at the median site" if row.is_median else " in the mean of the sites"
+        figure += ", on their validation sets" * row.is_held_out
     chosen = " The same data served to choose the model." * row.is_held_out
     is_doubtful = row.may_be_too_high or row.continues is not None
     return f"It had {figure}.{chosen}" + " An earlier model may have trained on these data." * is_doubtful
+
+
+def _tests(metrics: MetricsTable) -> Iterator[str]:
+    """Yield the figures on the rows that have chosen nothing: the test sets, and the rows of external sites."""
+    tests = [column for column in metrics.columns if column.rows == "test"]
+    means = [f"{one.metric} {metrics.mean_cell(one)}" for one in tests if one.cell(metrics.mean) != UNKNOWN]
+    if means:
+        where = "the sites' test sets" if metrics.has_mean else "the test set"
+        yield f"On {where}, it had {_figures(means)}{', in the mean of the sites' * metrics.has_mean}."
+    for site in metrics.sites:
+        columns = [one for one in metrics.columns if one.rows == ("test" if site.test else "validation")]
+        if site.is_external and (
+            cells := [f"{one.metric} {one.cell(site)}" for one in columns if one.cell(site) != UNKNOWN]
+        ):
+            yield f"At an external site, which had no part in the training, it had {_figures(cells)}."
+
+
+def _figures(texts: list[str]) -> str:
+    """A script need not name its only figure."""
+    return re.sub(r"^metric ", "a score of ", ", ".join(texts[:MAX_FIGURES]))
 
 
 def _span(values: list[float] | list[int], form: str) -> str:

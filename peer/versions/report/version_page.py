@@ -24,7 +24,7 @@ from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, on_common_test
 from peer.status.versions import SiteRow
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
-from peer.versions.origin import origin_of
+from peer.versions.origin import JobFacts, origin_of
 from peer.versions.report.html import document, facts_table, table, tiles
 from peer.versions.report.methods import methods_paragraph
 from peer.versions.report.metrics import metrics_section
@@ -59,9 +59,9 @@ class VersionPage:
         version: Version,
         genesis: SwarmFile,
         own_id: PeerId,
-        job_command: Sequence[str] = (),
+        job: JobFacts | None = None,
     ) -> None:
-        self._origin = origin_of(saved, version, job_command)
+        self._origin = origin_of(saved, version, job)
         self._steps = saved.steps(version)
         self._saved = saved
         self._version = version
@@ -227,6 +227,8 @@ class VersionPage:
         gains = {self._names.get(peer, short_id(peer)): one.gain for peer, one in self._figures.items() if one.gain}
         if not gains:
             reason = "No site has a model of its own to compare with, so the gain of each site is not measured."
+            if self._origin.job_id:
+                reason = "The same job with --alone shows the gain. The report of the site's folder compares both jobs."
             return f"<h2>Gain of each site</h2>{_paragraph(reason)}"
         head = ("site", "metric", "together", "alone", "gain", "rows", "model alone", "result")
         rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in sorted(gains.items()))
