@@ -12,7 +12,7 @@ import posixpath
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,7 +35,7 @@ _DOTTED = re.compile(r"\w+(\.\w+)+")
 
 
 class Names(NamedTuple):
-    """The words of one file that may be paths, and those that may be modules. A "*" stands for a variable part."""
+    """The words of one file that may be paths, and the modules that it imports. A "*" stands for a variable part."""
 
     paths: set[str]
     modules: set[str]
@@ -54,7 +54,8 @@ def left_out_lines(selection: Selection) -> Iterator[tuple[str, str]]:
 
 
 def _outermost(path: str, used: set[str]) -> str:
-    return next((f"{folder}/" for folder in reversed(Path(path).parents[:-1]) if str(folder) not in used), path)
+    folders = itertools.accumulate(path.split("/")[:-1], posixpath.join)
+    return next((f"{folder}/" for folder in folders if folder not in used), path)
 
 
 def _is_for_readers(path: str) -> bool:
@@ -139,7 +140,7 @@ def _names_in_texts(texts: Iterable[str], modules: set[str]) -> Names:
         if len(text) <= 240 and text.isprintable():
             paths.update((text, text.rpartition("=")[2]))
     paths = {path for path in paths if path.strip(". *")}
-    return Names(paths, modules | set(filter(_DOTTED.fullmatch, paths)))
+    return Names(paths, modules)
 
 
 class _Search:
@@ -152,18 +153,18 @@ class _Search:
         self._sent_names = {Path(name).name.removesuffix(".py") for name in self._sent}
         self._parents = list(self._root.parents[:MAX_PARENTS])
         self._code_in = functools.cache(_code_in)
-        self._by_name: dict[str, list[str]] = {}
+        self._by_suffix: dict[str, list[str]] = {}  # each path has a "/" before it
         for path in self._left_out:
-            if not path.endswith("/"):
-                self._by_name.setdefault(posixpath.basename(path), []).append(path)
+            self._by_suffix.setdefault(path.rpartition(".")[2], []).append(f"/{path}")
 
     def named_by(self, source: str, names: Names) -> Iterator[str]:
         """Yield all that the file `source` seems to need, except the files that have a warning already."""
         near = [self._root / folder for folder in Path(source).parents]
         found = [path for word in names.paths for path in self._paths(word, near)]
-        folders = [base / word for word in names.paths for base in (*near, *self._parents)]
-        folders = [*near, self._root / "src", *filter(os.path.isdir, folders)]
-        found += [path for module in names.modules for path in self._modules(module, folders)]
+        near.append(self._root / "src")
+        far = functools.cache(lambda: self._further_folders(names.paths, near))
+        found += [path for module in names.modules for path in self._modules(module, near, far)]
+        found += [path for word in filter(_DOTTED.fullmatch, names.paths) for path in self._modules(word, near, list)]
         return (one for one in found if not (_is_for_readers(one) or self._left_out.get(one) is Reason.SECRET))
 
     def is_private(self, path: str) -> bool:
@@ -176,9 +177,8 @@ class _Search:
             return []
         tail = re.sub(r"^(\*?/|\.\.?/)+", "", word)
         if "*" in tail:
-            has_fixed_part = any(map(str.isalnum, posixpath.splitext(tail.replace("*", "_"))[0])) and "." in tail
-            pattern = f"*/{tail.replace('[', '[[]')}"
-            return [path for path in self._left_out if has_fixed_part and fnmatch.fnmatchcase(f"/{path}", pattern)]
+            has_fixed_part = any(map(str.isalnum, tail.rpartition(".")[0]))
+            return self._ending_in(tail) if has_fixed_part else []
         for place in (base / word.removeprefix("*/") for base in near):
             if os.path.isfile(place) or (os.path.isdir(place) and not self._name_of(place).startswith("..")):  # noqa: PTH112, PTH113  they take any length
                 return self._unsent([place])
@@ -186,16 +186,25 @@ class _Search:
         if "." not in name or name.removesuffix(".py") in self._sent_names:
             return []
         above = self._unsent(filter(os.path.isfile, (parent / tail for parent in self._parents)))
-        return [path for path in self._by_name.get(name, ()) if f"/{path}".endswith(f"/{tail}")] or above[:1]
+        return self._ending_in(tail) or above[:1]
 
-    def _modules(self, module: str, folders: Sequence[Path]) -> list[str]:
-        """Only a module that the job lacks altogether is searched outside its folder."""
+    def _ending_in(self, pattern: str) -> list[str]:
+        paths = self._by_suffix.get(pattern.rpartition(".")[2], [])
+        return [path[1:] for path in fnmatch.filter(paths, f"*/{pattern.replace('[', '[[]')}")] if paths else []
+
+    def _further_folders(self, words: Iterable[str], near: Sequence[Path]) -> list[Path]:
+        """Return the folders that a script may have added to its import path."""
+        named = [base / word for word in sorted(words) for base in (*near, *self._parents)]
+        above = [parent / inner for parent in self._parents for inner in ("", "src")]
+        paths = [Path(path).absolute() for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+        return list(filter(os.path.isdir, (*named, *above, *paths)))
+
+    def _modules(self, module: str, near: Sequence[Path], far: Callable[[], list[Path]]) -> list[str]:
+        """Only a module that the job lacks altogether is searched in the `far` folders."""
         parts = module.split(".")
-        if parts[0] in (*sys.stdlib_module_names, "murmuration"):
+        if parts[0] in sys.stdlib_module_names or parts[0] == "murmuration":
             return []
-        if parts[0] not in self._sent_names:
-            paths = [Path(path).absolute() for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-            folders = [*folders, *(parent / inner for parent in self._parents for inner in ("", "src")), *paths]
+        folders = near if parts[0] in self._sent_names else [*near, *far()]
         for folder in folders:
             if files := list(self._files_of_module(folder, parts)):
                 return self._unsent(files)[:1]

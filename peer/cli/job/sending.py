@@ -68,10 +68,10 @@ class Private:
     def __init__(self, site: PeerFile, root: Path) -> None:
         self._root = root.resolve()
         self._places: set[Path] = set()
-        self._known: dict[Path, bool] = {}
         self._add(site)
         if (root / PEER_FILE).is_file():
             self._add(read_peer_file(root / PEER_FILE))
+        self.names = {place.name for place in self._places}  # in a public folder, only links and these can be private
 
     def _add(self, device: PeerFile) -> None:
         folder = device.swarm.file.parent
@@ -83,14 +83,10 @@ class Private:
 
     def has(self, path: Path) -> bool:
         """Return whether a file or folder, or the target of its link, is private or is in a private folder."""
-        return self._has_real(path.resolve())
-
-    def _has_real(self, real: Path) -> bool:
-        if (is_private := self._known.get(real)) is None:
-            is_device = os.path.lexists(real / PEER_FILE) and not self._root.is_relative_to(real)
-            is_private = is_device or real in self._places or (real != real.parent and self._has_real(real.parent))
-            self._known[real] = is_private
-        return is_private
+        real = path.resolve()
+        folders = [one for one in (real, *real.parents) if not self._root.is_relative_to(one)]
+        is_of_device = any(os.path.lexists(folder / PEER_FILE) for folder in folders)
+        return is_of_device or not self._places.isdisjoint((real, *real.parents))
 
 
 def select(
@@ -177,10 +173,12 @@ def _walk(folder: Path, root: Path, private: Private) -> Iterator[tuple[str, Rea
             )
         reasons = {name: _reason_against(Path(parent, name), private) for name in folders if name not in OF_TOOLS}
         folders[:] = [name for name, reason in reasons.items() if reason is None]
-        place = Path(parent).relative_to(root)
-        yield from ((f"{place / name}/", reason) for name, reason in reasons.items() if reason)
+        place, is_public = f"{Path(parent).relative_to(root)}/".removeprefix("./"), not private.has(Path(parent))
+        yield from ((f"{place}{name}/", reason) for name, reason in reasons.items() if reason)
         for name in (name for name in files if name not in OF_TOOLS):
-            yield str(place / name), _reason_against(Path(parent, name), private)
+            path = Path(parent, name)
+            is_plain = is_public and name[0] != "." and name not in private.names and not path.is_symlink()
+            yield place + name, None if is_plain and path.is_file() else _reason_against(path, private)
 
 
 def _reason_against(path: Path, private: Private) -> Reason | None:

@@ -14,10 +14,11 @@ import trio
 from msgspec.structs import replace
 
 from peer.cli.scripts import plain_line
+from peer.config.components import has_flower_app
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, StoreSettings, SwarmSettings
 from peer.daemon import Daemon
 from peer.errors import MurmurationError
-from peer.identity import Identity
+from peer.identity import Identity, create_key_file, seal
 from peer.jobs.attachments import read_code
 from peer.jobs.folder import STATE, write_files, write_settings
 from peer.jobs.job import Job
@@ -50,6 +51,8 @@ class TrialRun(JobRun):
             progress, beat = daemon.current.supervisor().progress, self._executor and self._executor.progress
             if progress.last_error:
                 return RunEnd("failure", progress.last_error)
+            if progress.trained and progress.trained.samples == 0 and has_flower_app(self.job.swarm):
+                return RunEnd("failure", "the ClientApp has failed, or has trained on no examples")
             if (progress.trained and progress.trained.steps) or (
                 beat and beat.stage == "training" and beat.done >= STEPS
             ):
@@ -111,6 +114,7 @@ async def _until_signal(job: Job, identity: Identity, site: PeerFile, root: Path
 
 async def _error_of(job: Job, identity: Identity, site: PeerFile, root: Path) -> str:
     own, folder = identity.peer_id, root / "jobs" / job.name
+    create_key_file(site.identity.key, seal(identity.seed, identity.public_key, None))  # a Flower app's host reads it
     write_settings(folder, job, own, site, is_approved=True)
     write_files(folder, job, own, root)
     if obstacle := await obstacle_of(job, read_code(root, job), own, site, folder):
