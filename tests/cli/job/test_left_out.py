@@ -80,7 +80,8 @@ def test_a_named_file_or_module_gets_a_warning(warnings, script, words):
     [
         "'''Reads settings.ini.'''  # and conf/vocab.json",
         "import wandb, nets.unet, json\nopen('conf/model.yaml'); open('README.md'); open('/etc/passwd')",
-        "parser.add_argument('data'); batch = {'data': row['folds']}; print('no data in the folds', f'{a}.{b}', f'{name}.json')",
+        "parser.add_argument('data'); batch = {'data': row['folds']}",
+        "print('no data in the folds', f'{a}.{b}', f'{name}.json')",
         f"open('{'x' * 300}.json'); open('a\\0b.json'); open('[.json*'); open('/'); open('')",
     ],
 )
