@@ -81,6 +81,7 @@ def train_again(for_swarm: str) -> Advice:
     return Advice(for_swarm, "To train again with all sites, submit the job again.")
 
 
+MEMBERS_OPTION = Advice("--start-members", "--min-sites")
 NEW_RUN = train_again(
     "To train again with all sites, stop them, and start each with `murmuration run DIR --new-run -- COMMAND`."
 )

@@ -2,11 +2,15 @@
 
 import click
 
+from peer.advice import Advice
 from peer.config.components import PRETRAINED_TASKS, has_flower_app, shares_app_metrics
 from peer.config.features import features_of
 from peer.config.swarm_file import SwarmFile
 
-WITHOUT_SQUARES = "        A founder's `--set method.squares_every=0` makes a new swarm or a job without them."
+WITHOUT_SQUARES = Advice(
+    "        A founder's `--set method.squares_every=0` makes a new swarm without them.",
+    "        To keep them at the sites, add `--set method.squares_every=0`.",
+)
 
 
 def show_disclosures(swarm: SwarmFile) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import click
 
+from peer.advice import MEMBERS_OPTION
 from peer.cli.brief import answered, is_brief
 from peer.cli.init import (
     SWARM_FILE,
@@ -293,7 +294,7 @@ def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
     if swarm.privacy.unit == "record" and (person := swarm.task.params.get("person")):
         click.echo(f"warning {person!r} seems to identify persons. To protect them, create the swarm with --person.")
     length = f", and has {swarm.rounds.total} rounds" if swarm.rounds.total else ""
-    click.echo(f"note    Training starts with {swarm.rounds.start_members} devices (--start-members){length}.")
+    click.echo(f"note    Training starts with {swarm.rounds.start_members} devices ({MEMBERS_OPTION}){length}.")
 
 
 def _ask(question: str, default: str, takes_default: bool) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.advice import MEMBERS_OPTION
 from peer.cli.init import relative_path
 from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import PEER_FILE
@@ -93,7 +94,7 @@ def choose_app(
         start = _trained_start(old, start)
     partitions = (app.node_config or {}).get("num-partitions")
     members = request.start_members or max(strategy.min_nodes, partitions if isinstance(partitions, int) else 1)
-    click.echo(f"  members     training begins with {members} (--start-members); all get the run config")
+    click.echo(f"  members     training begins with {members} ({MEMBERS_OPTION}); all get the run config")
     if strategy.fraction < 1:
         click.echo(
             f"note    Flower would train {100 * strategy.fraction:g} % of the nodes in a round. Here all sites train."

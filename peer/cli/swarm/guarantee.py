@@ -4,6 +4,7 @@ import math
 
 import click
 
+from peer.advice import Advice
 from peer.config.components import SCRIPT_TASK
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MAX_EPSILON, MIN_EPSILON, SwarmFile
@@ -55,9 +56,10 @@ def show_guarantee(swarm: SwarmFile, max_epsilon: float = 0.0) -> None:
     privacy = swarm.privacy.at_most(max_epsilon)
     if not privacy.epsilon:
         return
+    where, sender = Advice("this site", "a training site"), Advice("this device", "its site")
     lines = [
-        f"privacy Each {privacy.unit} at this site gets ε = {privacy.epsilon:g} at δ = {privacy.delta:g},"
-        " for all that this device sends.",
+        f"privacy Each {privacy.unit} at {where} gets ε = {privacy.epsilon:g} at δ = {privacy.delta:g},"
+        f" for all that {sender} sends.",
         f"Another site or swarm with the same {privacy.unit} adds its own ε.",
     ]
     if privacy.unit == "record":

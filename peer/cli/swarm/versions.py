@@ -85,6 +85,7 @@ def _status_when(peer: PeerFile, is_over: Callable[[VersionStatus], bool], most_
 def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     """Write the report of a device's version, by default the current one, and return its number."""
     from peer.identity import peer_id_of, public_key_in
+    from peer.jobs.provenance import facts_of
     from peer.system.atomic import atomic_path
     from peer.versions.ledger import SavedVersions, read_ledger
     from peer.versions.report.version_page import VersionPage
@@ -102,7 +103,7 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
         )
     own_id = peer_id_of(public_key_in(peer.identity.key))
     job = record_of(folder, peer)
-    page = VersionPage(saved, version, swarm, own_id, job.row.command if job else ())
+    page = VersionPage(saved, version, swarm, own_id, facts_of(job.row, peer.store.folder) if job else None)
     points, events = history_of(peer), read_ledger(peer.store.folder).events
     has_curve = peer.jobs.site is None or any(site.peer == own_id for site in saved.row(version).sites)
     with atomic_path(out, replaces=True) as path:

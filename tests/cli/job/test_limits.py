@@ -65,3 +65,11 @@ def test_a_python_file_with_a_secret_needs_its_name(submit):
     Path("patients.py").write_text(f'{Path("patients.py").read_text()}\nDB_PASSWORD = "hunter2"\n')
     assert mentions(submit("--task", "patients.py"), "patients.py … password … --include patients.py")
     submit("--task", "patients.py", "--include", "patients.py", is_rejected=False)
+
+
+def test_the_notes_suit_a_submitter_that_does_not_train(submit):
+    Path("train.py").touch()
+    printed = submit("--epsilon", "1", "--", "python", "train.py", is_rejected=False)
+    assert "Each record at a training site" in printed
+    printed = submit("--", "python", "train.py", is_rejected=False)
+    assert mentions(printed, "squared gradients … To keep them at the sites, add")
