@@ -11,7 +11,7 @@ from peer.quoting import escape_unprintable
 
 _WORD = r"(?:[^\s`']|'[^`']*')+"  # one argument, which may be quoted
 ON_THIS_DEVICE = (
-    "doctor|export(?: -o model)?|models|open|peers|report|resume|status|kv list|job list",
+    "continue|doctor|export(?: -o model)?|models|open|peers|report|resume|status|kv list|job list",
     "swarm (?:finish|founders|members|tickets)",
     f"(?:fetch|kv delete|job (?:approve|remove|show|wait)|swarm (?:ban|promote|unban|withdraw)) {_WORD}",
     f"swarm ban --keep-model {_WORD}",
@@ -20,7 +20,7 @@ ON_THIS_DEVICE = (
 """Commands that lack only their folder. Advice for another device names a folder itself, such as FOUNDER_DIR."""
 
 _COMMAND = re.compile(rf"(?:(?<=`)|(?<=; ))murmuration (?:{'|'.join(ON_THIS_DEVICE)})(?=`|; murmuration )")
-_PLACEHOLDER = re.compile(r"(?<=--from )DIR\b|(?<=`murmuration export )DIR(?:/jobs/NAME)?(?= --cid )")
+_PLACEHOLDER = re.compile(r"(?<=--from )DIR\b|(?<=`murmuration export )DIR(?:/jobs/NAME)?(?= --cid | -o model`)")
 
 
 def for_device(text: str, folder: Path) -> str:

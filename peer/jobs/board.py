@@ -103,7 +103,8 @@ class JobBoard:
                 key = mark_of(job.id).hex()
                 posts = {peer: one.posts[key] for peer, one in self.documents.items() if key in one.posts}
                 posts[self.own] = own_posts[job.id]
-                queued.append(QueuedJob(job.id, entry.at, author, job.together, job.min_sites, posts, job.solo))
+                found = QueuedJob(job.id, entry.at, author, job.together, job.min_sites, posts, job.solo)
+                queued.append(found.without_given_up())
         members = {peer: one.site for peer, one in self.documents.items() if one.site} | {self.own: own_site}
         return QueueView(self.own, queued, members, self.founders, self.online, self.gone())
 

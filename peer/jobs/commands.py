@@ -1,4 +1,4 @@
-"""The daemon's side of `job submit`, `approve`, `decline`, `cancel`, `release` and `remove`."""
+"""The daemon's side of `job submit`, `approve`, `decline`, `cancel`, `release` and `remove`, and of `continue`."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from peer.admission.register import JOINED
 from peer.control import calls
-from peer.control.calls import Call, Empty, JobRequest, SubmitRequest
+from peer.control.calls import Call, Empty, JobRequest, SubmitRequest, WaitEnded
 from peer.control.routing import Routes
 from peer.core.jobs.posts import MAX_JOBS, SitePost
-from peer.core.jobs.queue import UNFINISHED, QueueView
+from peer.core.jobs.queue import UNFINISHED, QueuedJob, QueueView
+from peer.core.marks import marks_of
+from peer.core.messages import PeerId
 from peer.errors import ConfigError, IntegrityError
 from peer.jobs import folder as job_folder
 from peer.jobs.board import JobBoard
@@ -23,6 +25,7 @@ from peer.jobs.records import DESCRIPTION, JobRecord, KnownJob
 from peer.jobs.rows import first_row
 from peer.jobs.steps import JobSteps
 from peer.net.transport import Offload
+from peer.quoting import listed
 from peer.status.jobs import JobRow, SiteList, SiteRow
 from peer.status.metrics import MetricsTable
 from peer.store.content_folder import as_store_errors
@@ -31,7 +34,10 @@ log = structlog.get_logger()
 
 
 class JobCommands:
-    """The commands of a site in the swarm `swarm_id`. `exclusive(work)` runs between two steps of the service."""
+    """The commands of a site in the swarm `swarm_id`. `exclusive(work)` runs between two steps of the service.
+
+    `missing(job, view)` returns the sites for which a job waits.
+    """
 
     def __init__(
         self,
@@ -42,6 +48,7 @@ class JobCommands:
         steps: JobSteps,
         offload: Offload,
         exclusive: Callable[[Callable[[QueueView], Awaitable[Job]]], Awaitable[JobRow]],
+        missing: Callable[[QueuedJob, QueueView], set[PeerId]],
     ) -> None:
         self._swarm_id = swarm_id
         self._board = board
@@ -50,6 +57,7 @@ class JobCommands:
         self._steps = steps
         self._offload = offload
         self._exclusive = exclusive
+        self._missing = missing
         self.handlers: dict[Call[Any, Any], Callable[[Any], Awaitable[Any]]] = {
             calls.JOB_SITES: self._sites,
             calls.SUBMIT: lambda request: exclusive(partial(self._submit, request)),
@@ -58,6 +66,7 @@ class JobCommands:
             calls.CANCEL: partial(self._on_job, self._cancel),
             calls.RELEASE: partial(self._on_job, lambda known, _: steps.confirm_release(known.job)),
             calls.REMOVE: partial(self._on_job, self._remove),
+            calls.CONTINUE: self._end_wait,
         }
 
     def routes(self) -> Routes:
@@ -75,6 +84,23 @@ class JobCommands:
             return known.job
 
         return await self._exclusive(work)
+
+    async def _end_wait(self, _: Empty) -> WaitEnded:
+        """End the wait of the running job, or else that of the oldest one."""
+        names: list[str] = []
+
+        async def work(view: QueueView) -> Job:
+            jobs = sorted(view.jobs, key=lambda job: view.own not in view.runners(job))
+            for queued in (job for job in jobs if view.own in job.sites):
+                if missing := self._missing(queued, view):
+                    job, given_up = self._book.jobs[queued.id].job, queued.given_up_by([view.own]) | missing
+                    await self._book.change(job, partial(with_post, given_up=marks_of(given_up)), "continued")
+                    names.extend(sorted(map(self._board.name_of, missing)))
+                    return job
+            raise ConfigError("no job that has begun here waits for a site; `murmuration job list` shows all waits")
+
+        row = await self._exclusive(work)
+        return WaitEnded(sites=f"{listed(names)} in job {row.name}")
 
     async def _sites(self, _: Empty) -> SiteList:
         board = self._board

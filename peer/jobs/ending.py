@@ -16,6 +16,7 @@ from peer.versions.completion import MAX_FAILURES, ONLINE_WAIT_S, SETTLING_S, Lo
 
 LOOK_S = 0.5
 LINGER_S = 600.0  # without versions, for the sites that still need the final model
+TOO_FEW = "the job has gone on with half of its sites or fewer, so its version is only provisional"
 
 
 class JobEnding:
@@ -25,6 +26,7 @@ class JobEnding:
         self.outlook: Outlook | None = None
         self.has_version = False  # the training rests at a version that this site has
         self.is_trained = False  # the owner sets this when another site has a result
+        self.min_sites = job.min_sites  # the owner lowers this when a site has ended the wait for others
         self._job = job
         self._own = own
         self._agreed: tuple[bytes, float] = (b"", math.inf)  # a version's model, and since when enough sites have it
@@ -44,10 +46,12 @@ class JobEnding:
         if version is None:
             self._agreed = (b"", math.inf)
             return None
+        if 2 * self.min_sites <= self._job.min_sites and not version.number and not local.is_script_running:
+            return RunEnd("failure", TOO_FEW, Cause("too few sites for a version"))
         lacking = {peer for peer in survey.online - survey.gone - {self._own} if lacks_version(survey, peer)}
         counted = (survey.learners | survey.without_samples) - lacking
         holders = {peer for peer in counted if peer in survey.posts and survey.posts[peer].run}
-        has_enough = len(holders | {self._own}) >= self._job.min_sites
+        has_enough = len(holders | {self._own}) >= self.min_sites
         is_signed = is_vouched_for(survey.log, survey.log.default or version, self._job)
         if self._agreed[0] != version.model and ((has_enough and is_signed) or self.is_trained):
             self._agreed = (version.model, now)

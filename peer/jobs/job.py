@@ -12,6 +12,7 @@ from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.swarm_file import SwarmFile, read_canonical
 from peer.core.jobs.posts import Mode
 from peer.core.messages import Count, Digest, PeerId, decoded_in_threads
+from peer.core.rounds.early_stopping import LONE_DEADLINE_S
 from peer.errors import ConfigError
 from peer.store.dag import Root, chunk_bytes_for, encode_root, root_digest
 from peer.train.client.script_runner import is_python
@@ -22,7 +23,6 @@ NAME = r"^[A-Za-z0-9][A-Za-z0-9._+=-]{0,47}\Z"
 MAX_JOB_BYTES = 1024**2  # of the description
 MAX_SITES = 256
 MAX_WORDS, MAX_WORD = 512, 4096
-MIN_DEADLINE_S = 0.05  # of a round in which no neighbour can answer
 SCRIPTS = (".py", ".sh")
 
 Words = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=MAX_WORD)], ...], msgspec.Meta(max_length=MAX_WORDS)]
@@ -77,7 +77,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
         """Return the settings with which a site runs the job. With a `mode`, it is their only member."""
         if not self.mode:
             return self.swarm
-        rounds = msgspec.structs.replace(self.swarm.rounds, start_members=1, interval_s=0.0, deadline_s=MIN_DEADLINE_S)
+        rounds = msgspec.structs.replace(self.swarm.rounds, start_members=1, interval_s=0.0, deadline_s=LONE_DEADLINE_S)
         membership = msgspec.structs.replace(self.swarm.membership, founder=site)
         return msgspec.structs.replace(self.swarm, rounds=rounds, membership=membership)
 

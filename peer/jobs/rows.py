@@ -14,6 +14,7 @@ from peer.status.jobs import FailureRow, JobRow, JobSiteRow, JobState, SiteState
 from peer.status.metrics import MetricsTable, metrics_table
 from peer.status.site_metrics import metrics_row
 from peer.status.versions import FLAWS, VersionRow
+from peer.status.waiting import ENDS_WAIT
 from peer.store.dag import root_cid
 
 LEFT_QUEUE = "it has left the queue, because its submitter is no longer a founder, or this device was offline for long"
@@ -176,7 +177,8 @@ class JobDescriber:
         posted = [f"{listed(names)} wait{'s' * (len(names) == 1)} for {wait}" for wait, names in _by_wait(running)]
         if row.state == "waiting":
             ignored = [*(job.solo if view.is_open(job) else ()), *(site.peer for site in running)]
-            return "; ".join([*_waits_of(row, ignored), *posted]) or "for its turn"
+            has_made_way = row.started_s is not None and not posted and bool(view.lacking_sites(job))
+            return "; ".join([*_waits_of(row, ignored), *posted, *[ENDS_WAIT] * has_made_way]) or "for its turn"
         remarks = [*posted, *(remark for site in row.sites if (remark := _remark_on(site)))]
         return "; ".join([*remarks, *(_remarks_on_version(row.version, len(job.sites)) if row.version else ())])
 

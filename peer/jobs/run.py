@@ -1,6 +1,6 @@
 """One start of a job at a site: an ordinary `Daemon` in the job's folder, on the site's connections."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -92,6 +92,18 @@ class JobRun:
             self._daemon.node.links.add_addresses("bootstrap", self._addresses)
             if has_new_bans:
                 self._daemon.state.outdate_admission()
+
+    def missing_sites(self) -> set[PeerId]:
+        """Return the sites for which the job's script waits."""
+        return self._daemon.versions.missing_sites() if self._daemon else set()
+
+    def give_up(self, sites: Set[PeerId], min_sites: int) -> Set[PeerId]:
+        """Go on without these sites, and end with `min_sites`. Return all whose wait this daemon has ended."""
+        self._ending.min_sites = min_sites
+        if self._daemon is None or (wait := self._daemon.versions.wait) is None:
+            return sites
+        wait.give_up(sites)
+        return sites | wait.given_up
 
     async def run(self) -> RunReport:
         """Return at the job's end. Each failure becomes a report, so that it does not end the site's daemon."""

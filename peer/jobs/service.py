@@ -21,13 +21,14 @@ from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
 from peer.core.jobs.posts import JobPost, SitePost, mark_of
 from peer.core.jobs.queue import UNFINISHED, QueuedJob, QueueView, Scheduler
+from peer.core.marks import marks_of
 from peer.core.messages import PeerId
 from peer.core.timers import Backoff
 from peer.daemon import Daemon
 from peer.errors import ConfigError, MurmurationError, NetError, first_error
 from peer.jobs import folder as job_folder
 from peer.jobs.board import JobBoard
-from peer.jobs.book import JobBook
+from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import WHY_ASKED, Accounts
 from peer.jobs.commands import JobCommands
 from peer.jobs.files import JobFiles
@@ -85,8 +86,22 @@ class JobService:
         self._stepping = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self.commands = JobCommands(
-            self._swarm_id, self._board, self._book, self._files, self._steps, self._offload, self._exclusive
+            self._swarm_id,
+            self._board,
+            self._book,
+            self._files,
+            self._steps,
+            self._offload,
+            self._exclusive,
+            self._missing,
         )
+
+    def _missing(self, job: QueuedJob, view: QueueView) -> set[PeerId]:
+        """Return the sites for which a job waits that has begun here."""
+        if self._book.jobs[job.id].record.row.started_s is None:
+            return set()
+        is_running = self._run is not None and self._run.job.id == job.id
+        return (self._run.missing_sites() if self._run and is_running else set()) or view.lacking_sites(job)
 
     def routes(self) -> Sequence[Route]:
         return self.commands.routes()
@@ -159,6 +174,7 @@ class JobService:
             for job in self._view().jobs:
                 await self._decide(job)
         self._schedule()
+        await self._share_given_up()
         await self._record()
         view = self._view()
         queued = [self._book.jobs[job.id] for job in view.jobs]
@@ -343,6 +359,15 @@ class JobService:
         for queued in view.jobs:
             if queued.id == run.job.id:
                 run.follow(view.runners(queued), self._board.expelled(), is_trained=view.is_trained(queued))
+
+    async def _share_given_up(self) -> None:
+        """A wait can end in the job's daemon, and in the queue while the job does not run. Both must know it."""
+        view, run = self._view(), self._run
+        for queued in view.jobs:
+            if run is not None and queued.id == run.job.id:
+                posted = queued.given_up_by([view.own])
+                if (given_up := run.give_up(posted, queued.min_sites)) != posted:
+                    await self._book.change(run.job, partial(with_post, given_up=marks_of(given_up)))
 
     async def _run_job(self, run: JobRun) -> None:
         job, name = run.job, self._book.jobs[run.job.id].name

@@ -123,8 +123,7 @@ class SwarmPlan:
             swarm = with_own_settings(fit_settings(swarm, trial), self.own_settings)
         if not self.is_settled and "rounds.interval_s" not in self.own_settings:
             swarm = without_interval(swarm)
-        if self.has_new_method and "rounds.needs" not in self.own_settings:
-            swarm = with_wait(swarm)
+        swarm = with_wait(swarm, self.own_settings)
         if self._compares_rates and wants_trial(self.task) and (trial is None or trial.rate is None):
             notes += (UNTRIED_RATE,)
         if trial is not None and message_bytes(swarm, trial) > swarm.limits.model_max_bytes:  # as after further classes

@@ -4,13 +4,15 @@
 `peer.train.script_settings` resolves the rest when the script joins.
 """
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from peer.config.components import is_script
 from peer.config.editions import NEWEST
 from peer.config.features import why_no_wait
 from peer.config.protocols import traits_of
-from peer.config.swarm_file import MethodSettings, SwarmFile
+from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.planning.method_fits import METHOD_FITS, steps_of_fit
 from topology.registry import ComponentSpec
 
@@ -43,9 +45,16 @@ def without_interval(swarm: SwarmFile) -> SwarmFile:
     return swarm
 
 
-def with_wait(swarm: SwarmFile) -> SwarmFile:
-    """Let the loops wait for each site of their run, unless the settings rule that out."""
-    return swarm if why_no_wait(swarm) else replace(swarm, rounds=replace(swarm.rounds, needs="all"))
+def with_wait(swarm: SwarmFile, own: Collection[str] = (), *, job_sites: int | None = None) -> SwarmFile:
+    """Let the loops wait for the sites of their run. `job_sites` train a job together. The `own` settings stay."""
+    usual = RoundSettings()
+    values = {"rounds.needs": "all", "rounds.site_wait_s": usual.site_wait_s}
+    if why_no_wait(swarm) or job_sites == 1:
+        values["rounds.needs"] = usual.needs
+    elif job_sites is not None:
+        values = {"rounds.needs": "enough", "rounds.site_wait_s": 0.0}
+    chosen = {path.removeprefix("rounds."): value for path, value in values.items() if path not in own}
+    return replace(swarm, rounds=replace(swarm.rounds, **chosen))
 
 
 def _step_for_script(step: ComponentSpec) -> ComponentSpec:

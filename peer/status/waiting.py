@@ -3,6 +3,9 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
+ENDS_WAIT = "`murmuration continue` ends this wait"
+NO_WAIT = "training waits for no site; `murmuration status` shows what it does"
+
 
 class Wait(StrEnum):
     """A value of `wait_reason` in the status. The values never change."""
@@ -62,8 +65,8 @@ SENTENCES = {
     Wait.OTHER_SCRIPTS: "the other devices, because its script has ended",
     Wait.SLOWER_SCRIPTS: "a slower site to reach the same epoch",
     Wait.REPEATS: "the scripts of {}, which start again at the epoch of the sites that were behind",
-    Wait.MISSING_SITES: "{}; `murmuration continue` ends this wait",
-    Wait.LOST_SITES: "{} before the script's last lines; `murmuration continue` ends this wait",
+    Wait.MISSING_SITES: f"{{}}; {ENDS_WAIT}",
+    Wait.LOST_SITES: f"{{}} before the script's last lines; {ENDS_WAIT}",
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
     Wait.VERSION_TO_MEASURE: "a new version, because this site only measures",

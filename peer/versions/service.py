@@ -30,8 +30,8 @@ from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
-from peer.status.waiting import Wait
-from peer.versions.completion import Completion, EndRule, RunEnd
+from peer.status.waiting import NO_WAIT, Wait
+from peer.versions.completion import Completion, EndRule, RunEnd, names_of
 from peer.versions.files import VersionFiles
 from peer.versions.layouts import LayoutSharing
 from peer.versions.ledger import SavedVersions
@@ -47,6 +47,7 @@ from peer.versions.reunion import note_reunions
 from peer.versions.review import VersionReview
 from peer.versions.run.buffers import compare_buffers
 from peer.versions.run.relay import PositionRelay
+from peer.versions.run.waiting import SiteWait
 from peer.versions.run_state import RunReporter
 from peer.versions.stints import StintRecorder
 from peer.versions.training import VersionedTraining
@@ -156,7 +157,7 @@ class VersionService:
 
     async def until_done(self, status: Callable[[], Status], rule: EndRule | None = None) -> RunEnd:
         """Return when `rule` ends the run, by default as `--until-done` does. `status()` is that of the daemon."""
-        missing = self._position.missing_names
+        missing = self.missing_sites
         watcher = UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved, missing)
         end = await watcher.wait(rule or Completion(self._board.own_id, trio.current_time()))
         with contextlib.suppress(StateError, StoreError):
@@ -260,10 +261,20 @@ class VersionService:
         if self._learning is not None and self._learning.progress.wait.reason is Wait.MEMBERS:
             self._learning.sites.needs_start_members = False
             return "the other starting members"
-        if not (names := self._position.end_wait()):
-            raise ConfigError("training waits for no site; `murmuration status` shows what it does")
-        await self._position.publish_needs()
-        return names
+        if self.wait is None or not (sites := self.missing_sites()):
+            raise ConfigError(NO_WAIT)
+        self.wait.give_up(sites)
+        await self.wait.publish()
+        return names_of(self._board.survey(), sites)
+
+    @property
+    def wait(self) -> SiteWait | None:
+        """The needs of the local script's run."""
+        return self._position.wait
+
+    def missing_sites(self) -> set[PeerId]:
+        """Return the sites for which the local script waits."""
+        return self._position.missing()
 
     async def finish(self, *, without_offline: bool = False) -> VersionStatus:
         """Order a version now, and return the state before that. Raises `ConfigError`, `StateError` or `StoreError`.

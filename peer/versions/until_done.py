@@ -8,13 +8,14 @@ import trio
 
 from peer.advice import OTHER_MODEL
 from peer.config.components import SCRIPT_TASK
+from peer.core.messages import PeerId
 from peer.errors import NO_CAUSE, Cause, StateError, StoreError
 from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.notices import Notices
 from peer.status.versions import VersionRow
 from peer.status.waiting import Wait
-from peer.versions.completion import MAX_FAILURES, EndRule, LocalRun, Outlook, RunEnd, duration
+from peer.versions.completion import MAX_FAILURES, EndRule, LocalRun, Outlook, RunEnd, duration, names_of
 from peer.versions.ledger import SavedVersions
 from peer.versions.posts import LOOK_S, PostBoard
 from peer.versions.run_state import RunReporter
@@ -48,7 +49,7 @@ class UntilDone:
         notices: Notices,
         status: Callable[[], Status],
         saved: Callable[[], SavedVersions],
-        missing_sites: Callable[[], str],
+        missing_sites: Callable[[], set[PeerId]],
     ) -> None:
         self._board = board
         self._run = run
@@ -77,10 +78,11 @@ class UntilDone:
         has_stopped = run.has_stopped_training and not status.held_back
         version = status.version.resting if has_stopped else None
         script = run.supervisor.script_outcome if run.supervisor and self._is_script else None
+        missing = self._missing_sites() if status.wait_reason == Wait.MISSING_SITES else set()
         return LocalRun(
             obstacle=self._obstacle(status),
             awaits_start=status.wait_reason in (Wait.MEMBERS, Wait.POOL),
-            missing_sites=self._missing_sites() if status.wait_reason == Wait.MISSING_SITES else "",
+            missing_sites=names_of(self._board.survey(), missing),
             is_idle=has_stopped or status.wait_reason in IDLE_WAITS,
             version=self._judge(version, is_default=status.version.default is None) if version else None,
             is_script_running=script is not None and not (script.has_finished or script.failure),

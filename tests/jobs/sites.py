@@ -40,6 +40,7 @@ from peer.net.admission.joining import ask_to_join
 from peer.net.transport import inline
 from peer.planning.plan import SwarmRequest, plan_for_jobs
 from peer.planning.private_fits import with_guarantee
+from peer.planning.script_fits import with_wait
 from peer.script.making_private import private_steps
 from peer.state.shared_state import WallClock
 from peer.status.device import version_line
@@ -229,6 +230,7 @@ class Site:
         membership = MembershipSettings(founder=self.id if self.id in ids else ids[0])
         swarm = replace(job_settings(), name=name, membership=membership)
         swarm = with_guarantee(swarm, epsilon, per_person=False) if epsilon else swarm
+        swarm = with_wait(swarm, job_sites=1 if mode else len(ids))
         swarm = changed(
             swarm, {"rounds.versions": True, "rounds.start_members": min_sites or len(ids)} | (settings or {})
         )

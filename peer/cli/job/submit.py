@@ -54,6 +54,7 @@ from peer.jobs.records import JobRecord
 from peer.jobs.requirements import tools_in
 from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
+from peer.planning.script_fits import with_wait
 from peer.planning.trial import wants_trial
 from peer.quoting import listed
 from peer.status.jobs import JobRow, SiteList, SiteRow
@@ -145,6 +146,8 @@ def submit(
         selection = _script_files(site, call, include)
         request = dataclasses.replace(request, start_members=min_sites or len(needed))
         plan = _plan(site, call, request, needed, has_notes=not (mode or tries))
+        waiting = with_wait(plan.swarm, plan.own_settings, job_sites=1 if mode else len(needed))
+        plan = dataclasses.replace(plan, swarm=waiting)
         check_plan(mode, plan.swarm)
         if selection is None:
             selection = _task_files(plan)

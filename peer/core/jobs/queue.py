@@ -15,13 +15,15 @@ A *solo* site runs a job without the others, whenever it is free. If other sites
 result. A job's end waits for a solo site only if that can run soon, or if too few sites are done without it.
 """
 
+import dataclasses
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from peer.core.jobs.posts import JobPost, JobResult, Outcome, SitePost, Stage, mark_of
+from peer.core.marks import marks_of
 from peer.core.messages import PeerId
 
 PATIENCE_S = 60.0  # enough for the restart of a daemon
@@ -48,6 +50,16 @@ class QueuedJob:
 
     def post_of(self, peer: PeerId) -> JobPost:
         return self.posts.get(peer, JobPost())
+
+    def given_up_by(self, deciders: Iterable[PeerId]) -> set[PeerId]:
+        """Return the sites for which these have ended the wait."""
+        marks = {mark for site in deciders for mark in self.post_of(site).given_up}
+        return {site for site in self.sites if marks_of([site]) <= marks} if marks else set()
+
+    def without_given_up(self) -> QueuedJob:
+        """Return the job with the number of sites that it still needs."""
+        num_left = max(1, len(self.sites) - len(given_up := self.given_up_by(self.sites)))
+        return dataclasses.replace(self, min_sites=min(self.min_sites, num_left)) if given_up else self
 
 
 @dataclass(frozen=True)
@@ -91,6 +103,9 @@ class QueueView:
     def is_open(self, job: QueuedJob) -> bool:
         """Return whether sites may still begin or resume a job."""
         remaining = [site for site in self.sites_of(job) if job.post_of(site).stage not in DROPPED]
+        kept = set(job.sites) - job.given_up_by(job.sites)
+        if kept and kept.isdisjoint(remaining):  # the job must not wait again for the sites that these have given up
+            return False
         return len(remaining) >= job.min_sites and not self.is_trained(job) and not self.is_cancelled(job)
 
     def is_open_for(self, job: QueuedJob, site: PeerId) -> bool:
@@ -174,6 +189,13 @@ class QueueView:
         state, stage = self._state(site), job.post_of(site).stage
         is_free = site == self.own or state.running == mark_of(job.id) or not state.is_busy
         return stage == "done" or (stage == "ready" and site in self.online and is_free and not state.is_paused)
+
+    def lacking_sites(self, job: QueuedJob) -> set[PeerId]:
+        """Return the sites that keep an open job from resuming, because they are offline or paused."""
+        ready = [site for site in self.sites_of(job) if job.post_of(site).stage in ("ready", "done")]
+        absent = {site for site in ready if site not in self.online or self._state(site).is_paused}
+        absent = {site for site in absent - {self.own} if job.post_of(site).stage != "done"}
+        return absent if self.is_open(job) and len(ready) - len(absent) < job.min_sites else set()
 
     def can_run(self, job: QueuedJob) -> bool:
         """Return whether enough sites are available to train a job together."""

@@ -210,7 +210,7 @@ class Gathering:
             self.failed.add(source)
             self.offers.pop(source, None)
             del self._asked[part]
-        source = self._best_source(part.sources, now) or self._best_source(part.members, now)
+        source = self._source_of(part, now)
         if source is None:
             return max(self._sources.dialed_until.get(peer, now) for peer in part.sources)
         self._asked[part] = source
@@ -221,6 +221,16 @@ class Gathering:
         for peer in asked:
             self._sources.request(peer, SumRequest(self.gossip_step, hop), now)
         return self._coming_until(source)
+
+    def _source_of(self, part: Part[PeerId], now: float) -> PeerId | None:
+        """No member replaces a needed source that may still send its sum, because their shared squares can differ."""
+        first, delivery = part.sources[0], self._sources.delivery
+        if first in delivery.feeds.needed and not self._catches_up:
+            if first not in delivery.linked:
+                return None
+            if first not in self.failed:
+                return first
+        return self._best_source(part.sources, now) or self._best_source(part.members, now)
 
     def _best_source(self, peers: Iterable[PeerId], now: float) -> PeerId | None:
         """Return the first peer that may send a sum. One that has never reported work may still load its data."""

@@ -81,6 +81,7 @@ class SiteNeeds:
     def __init__(self, own_id: PeerId, post: Needs, limit_s: float) -> None:
         self.post = post
         self.limit_s = limit_s or math.inf
+        self.given_up: frozenset[PeerId] = frozenset()  # released by this site's decision, and not by another's post
         self._own_id = own_id
         self._since: dict[PeerId, float] = {}
 
@@ -92,8 +93,10 @@ class SiteNeeds:
         """Record that the local site trains in the run, together with these."""
         self._note(sites=self.post.sites | marks_of([self._own_id, *sites]))
 
-    def release(self, sites: Iterable[PeerId]) -> None:
-        self._note(released=self.post.released | marks_of(sites))
+    def give_up(self, sites: Iterable[PeerId]) -> None:
+        """End the wait for these sites."""
+        self.given_up = self.given_up.union(sites)
+        self._release(marks_of(self.given_up))
 
     def need(self, presence: Presence, now: float) -> Need:
         """Update the post, and release the sites whose time is over."""
@@ -109,7 +112,7 @@ class SiteNeeds:
         missing = (sites & absent or sites & presence.late) if presence.is_blocked else set()
         self._since = {peer: self._since.get(peer, now) for peer in missing}
         if overdue := [peer for peer, since in self._since.items() if now >= since + self.limit_s]:
-            self.release(overdue)
+            self.give_up(overdue)
             return self.need(presence, now)
         is_released = any(mark_of(self._own_id) in post.released for post in presence.posts.values())
         return Need(frozenset(sites), self._since, is_awaited=bool(kept) and not (num_spare or is_released))
@@ -117,12 +120,15 @@ class SiteNeeds:
     def _follow_posts(self, presence: Presence) -> None:
         own = mark_of(self._own_id)
         posts = {peer: post for peer, post in presence.posts.items() if peer not in presence.excused}
-        self.release(peer for peer, post in posts.items() if own in post.released)
+        self._release(marks_of(peer for peer, post in posts.items() if own in post.released))
         if self.has_begun or any(own in post.sites for post in posts.values()):
             self.add(peer for peer, post in posts.items() if mark_of(peer) in post.sites)
         for peer, post in sorted(posts.items()):
             if mark_of(peer) not in self.post.released:
-                self._note(released=self.post.released | post.released)
+                self._release(post.released)
+
+    def _release(self, marks: Marks) -> None:
+        self._note(released=self.post.released | marks)
 
     def _note(self, **marks: Marks) -> None:
         """One more than `MAX_SITES` shows that the run is too large."""

@@ -23,7 +23,6 @@ from peer.status.outages import outage_note, repeat_notes
 from peer.status.waiting import Waiting
 from peer.train.client.notices import FAR_WORSE
 from peer.train.client.script_executor import ScriptExecutor
-from peer.versions.completion import names_of
 from peer.versions.files import VersionFiles
 from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
 from peer.versions.run.guide import ScriptGuide, posted_loops
@@ -36,11 +35,12 @@ class PositionRelay:
     """Connects the posts to the script of one device, over all its learning loops."""
 
     def __init__(self, board: PostBoard, files: VersionFiles, node: Node) -> None:
+        self.wait: SiteWait | None = None  # of the present loop
         self._board = board
         self._files = files
         self._node = node
         self._comparison = TrainedComparison(node.notices)
-        self._loop: tuple[ScriptExecutor, LearningLoop, SwarmFile, SiteWait] | None = None
+        self._loop: tuple[ScriptExecutor, LearningLoop, SwarmFile] | None = None
         self._rejoining: Rejoining | None = None
         self._guide: ScriptGuide | None = None
         self._informed: frozenset[PeerId] = frozenset()  # the members that were online at the last look
@@ -51,8 +51,8 @@ class PositionRelay:
         executor = learning.supervisor.executor
         if not isinstance(executor, ScriptExecutor):
             return
-        wait = SiteWait(self._board, self._node, executor, learning, swarm)
-        self._loop, self._rejoining = (executor, learning, swarm, wait), None
+        self.wait = wait = SiteWait(self._board, self._node, executor, learning, swarm)
+        self._loop, self._rejoining = (executor, learning, swarm), None
         executor.directions = self._directions
         learning.supervisor.run.guide = self._facts
         learning.supervisor.run.before_round = wait.begin_round
@@ -61,26 +61,16 @@ class PositionRelay:
             learning.rejoin = self._rejoining.rejoin
 
     async def publish_needs(self) -> None:
-        if self._loop is not None:
-            await self._loop[3].publish()
+        if self.wait is not None:
+            await self.wait.publish()
 
     async def answer_restarted(self) -> None:
         if self._rejoining is not None:
             await self._rejoining.answer()
 
-    def end_wait(self) -> str:
-        """Let the run go on without the sites that it waits for. Return their names, or "" if it waits for none."""
-        if self._loop is None or not (sites := self._missing()):
-            return ""
-        self._loop[3].release(sites)
-        return names_of(self._board.survey(), sites)
-
-    def missing_names(self) -> str:
+    def missing(self) -> set[PeerId]:
         """Return the sites for which the loop or its last lines wait."""
-        return names_of(self._board.survey(), self._missing())
-
-    def _missing(self) -> set[PeerId]:
-        needed = self._loop[3].need().missing if self._loop else ()
+        needed = self.wait.need().missing if self.wait else ()
         return set(needed or (self._guide.lost if self._guide else ()))
 
     async def publish(self) -> None:
@@ -138,9 +128,9 @@ class PositionRelay:
 
     def _open_guide(self) -> ScriptGuide | None:
         """Return None until a script has joined and has a run. A changed script gets a new guide."""
-        if self._loop is None or not self._loop[1].supervisor.is_open:
+        if self._loop is None or self.wait is None or not self._loop[1].supervisor.is_open:
             return None
-        script, learning, swarm, wait = self._loop
+        (script, learning, swarm), wait = self._loop, self.wait
         if self._has_versions and needs_run(self._board.survey(), self._board.own_id, script.attempt):
             return None  # it would compare itself with the positions of the last run
         if self._guide is None or self._guide.run.course.attempt != script.attempt:

@@ -48,7 +48,8 @@ class SiteWait:
     @property
     def released(self) -> set[PeerId]:
         """The sites for which this run waits no more."""
-        return {peer for peer in self._board.survey().posts if mark_of(peer) in self._needs.post.released}
+        named = {peer for peer in self._board.survey().posts if mark_of(peer) in self._needs.post.released}
+        return named | self._needs.given_up
 
     def need(self) -> Need:
         """Decide by the present posts and links, and pass the result to the loop."""
@@ -71,12 +72,18 @@ class SiteWait:
             self._needs.add(peer for peer, run in runs.items() if run.number + run.is_waiting >= self._needs.post.run)
         self.need()
 
-    def release(self, sites: Set[PeerId]) -> None:
+    @property
+    def given_up(self) -> Set[PeerId]:
+        """The released sites whose wait has ended here, by a command or by its limit."""
+        return self._needs.given_up
+
+    def give_up(self, sites: Set[PeerId]) -> None:
         """End the wait for these sites, here and at the sites that get the local post."""
-        self._needs.release(sites)
-        log.warning("sites_released", sites=names_of(self._board.survey(), sites))
-        self.need()
-        self._board.note_change()
+        if new := sites - self.released:
+            log.warning("sites_released", sites=names_of(self._board.survey(), new))
+            self._needs.give_up(new)
+            self._learning.sites.needs_start_members = False
+            self._board.note_change()
 
     async def publish(self) -> None:
         """Update the post and the log. Call it after each change. Raises `StateError` or `StoreError`."""

@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from peer.control import calls
+from peer.errors import ConfigError
 from peer.status.waiting import Wait
 from peer.train.client.liveness import FACTOR
 from tests.jobs.sites import EPOCH_S, LOADING_S, SECRET, sites_in, until
@@ -75,3 +77,46 @@ async def test_the_only_training_site_waits_for_nobody(tmp_path, autojump_clock,
         assert trio.current_time() - began < LOADING_S + 5 * EPOCH_S
         assert await world.ends(job, north, *external) == "done"
         assert len(north.metrics(job)) == 1 + len(external)
+
+
+async def without_west(world, epochs):
+    """Return a job whose last site is killed in its third epoch, once the first site shows the wait."""
+    north, west = world.sites[0], world.sites[-1]
+    job = await north.submit("long", str(epochs), "scores")
+    await until(lambda: west.epochs.get("long") == 2, world, job)
+    await west.kill()
+    await until(lambda: f"for {west.name} (" in north.row(job).detail, world, job)
+    assert mentions(north.row(job).detail, "so far for less than a minute; `murmuration continue`")
+    return job
+
+
+async def test_a_job_waits_for_its_site_and_makes_way_meanwhile(tmp_path, autojump_clock):
+    async with sites_in(tmp_path, "founders", "founders") as world:
+        north, south = world.sites
+        job = await without_west(world, 5)
+        other = await north.submit("other", "1", sites=[north])
+        assert await world.ends(other, north) == "done"
+        assert north.epochs["long"] <= 3
+        await until(lambda: mentions(north.row(job).detail, "south … `murmuration continue`"), world, job)
+        await south.start()
+        assert await world.ends(job) == "done"
+        assert north.row(job).detail == ""
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("num_sites", "has_made_way", "end"), [(3, False, "poor"), (3, True, "poor"), (2, False, "failed")]
+)
+async def test_an_operator_ends_the_wait_of_a_job(tmp_path, autojump_clock, num_sites, has_made_way, end):
+    async with sites_in(tmp_path, *["founders"] * num_sites) as world:
+        *present, absent = world.sites
+        north, operator = present[0], present[-1]
+        with pytest.raises(ConfigError, match="no job"):
+            await operator.call(calls.CONTINUE, calls.Empty())
+        job = await without_west(world, 5)
+        if has_made_way:
+            await world.ends(await north.submit("other", "1", sites=present), *present)
+        assert (await operator.call(calls.CONTINUE, calls.Empty())).sites == f"{absent.name} in job long"
+        assert await world.ends(job, *present) == end
+        assert mentions(north.row(job).detail, "not ready" if end == "poor" else "too few sites for a version")
+        assert north.counts(job)[0] >= {site.name for site in present}
