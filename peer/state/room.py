@@ -21,7 +21,7 @@ VALUES_BYTES = MAX_DOCUMENT_BYTES - RESERVED_BYTES
 WARNING_SHARE = 0.8
 
 # The largest form of all posts, with the shortest evaluations. Some posts name members.
-POSTS_BYTES, POSTS_BYTES_PER_MEMBER, MAX_POSTS_BYTES = 12 * 1024, 48, 17 * 1024
+POSTS_BYTES, POSTS_BYTES_PER_MEMBER, MAX_POSTS_BYTES = 12 * 1024, 48, 16 * 1024 + 512
 # The usual posts of a small swarm. A few statements need to leave only this, so that full values never prevent a ban.
 MIN_POSTS_BYTES = 2560
 

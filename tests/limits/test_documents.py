@@ -1,6 +1,7 @@
 """The largest posts, statements and figures pass the checks of other members, alone and in a full document."""
 
 import contextlib
+import functools
 import itertools
 import random
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from peer.admission import statements
 from peer.core.messages import Grant, Grants
 from peer.core.pooling.posts import MAX_FORM, MAX_NAME_BYTES
 from peer.core.rounds.influence import WeightLossCause
+from peer.core.run.needs import MAX_SITES
 from peer.core.versions.log import MAX_VOTERS
 from peer.core.versions.metrics import MAX_METRICS, SiteMetrics, fitting
 from peer.core.versions.posts import MemberPosts
@@ -96,10 +98,12 @@ def largest_report(rng):
     return largest(MemberReport, rng, {f"MemberReport.{name}": value for name, value in given.items()})
 
 
-def largest_posts(rng, num_members):
-    def marks(limit):
-        return frozenset(rng.sample(range(2**31, 2**32), min(limit, num_members)))
+def marks_of_members(rng, num_members, limit):
+    return frozenset(rng.sample(range(2**31, 2**32), min(limit, num_members)))
 
+
+def largest_posts(rng, num_members):
+    marks = functools.partial(marks_of_members, rng, num_members)
     cause = max((one.value for one in (*site.PUBLISHED_CAUSES, WeightLossCause.INVALID)), key=len)
     stamps = [
         "LossCurve.period",
@@ -128,11 +132,13 @@ def largest_posts(rng, num_members):
     return {getattr(posts, name.upper()): largest(get_args(kind)[0], rng, given) for name, kind in kinds.items()}
 
 
-def largest_figures(rng):
+def largest_figures(rng, num_members):
     texts = {f"GainStatus.{name}": "x" * rng.choice([30, 3000]) for name in ("alternative", "metric", "data")}
     words = {"SiteFigures.missing_idea": "momentum", "SiteFigures.script_flaw": "x" * 16}
     words["SiteFigures.statistics_flaw"] = "unmixed statistics"
-    return largest(SiteFigures, rng, {**texts, **words, "SetFigures.sums": Sums("r2", (1.5, 2.5, 9.5, 100.0))})
+    sites = {f"SiteFigures.{name}": marks_of_members(rng, num_members, MAX_SITES + 1) for name in ("released", "ended")}
+    sums = {"SetFigures.sums": Sums("r2", (1.5, 2.5, 9.5, 100.0))}
+    return largest(SiteFigures, rng, texts | words | sites | sums)
 
 
 def table_figures(rng, rows, scale):
@@ -184,7 +190,7 @@ def test_all_posts_fit_after_the_other_writers_have_filled_the_document(seed, nu
         device.post({name: named[name]})
         device.report(rng)
     for names in (CANDIDATES, [posts.LATE_EVALUATION], CANDIDATES):
-        assert device.evaluate(largest_figures(rng), names).has_unmatched_rows, "it affects the choice"
+        assert device.evaluate(largest_figures(rng, num_members), names).has_unmatched_rows, "it affects the choice"
     assert lasting.items() <= device.entries.items()
 
 
