@@ -17,7 +17,7 @@ async def test_an_older_model_counts_only_where_late_ones_are_usual(age_rounds, 
         return Fake(slots=(slot,), gossip_step=5, next_gossip_step=6)
 
     core = Fake(neighbours=("b",), linked=lambda: {"b"}, attendance=Fake(mates={"b"}), config=Fake(quorum=quorum))
-    core.schedule = Fake(round_of=int)
+    core.schedule, core.needed = Fake(round_of=int), set()
     sites = Fake(roll=Roll(), others=lambda: {"b"}, before_mix=None)
     await RollCall(gather, Fake(trained=None)).gather(
         Fake(core=core, sites=sites, node=Fake(membership=Fake(own_id="a")))

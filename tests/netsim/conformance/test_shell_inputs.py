@@ -27,6 +27,8 @@ NOT_SIMULATED = {
     "ModestCore.trainer_failed": "simulated trainers never fail",
     "PushSumCore.cancel": "no link breaks between the split of a share and its sending, which are one instant",
     "HopCore.abandon": "the simulator checks a snapshot at once",
+    "HopCore.continue_at": "only a script's run waits for a site, and scripts run in real daemons",
+    "HopCore.set_needed": "only a script's run waits for a site, and scripts run in real daemons",
     "HopCore.note_restart": "simulated trainers never fail",
     "HopCore.set_starting": "a simulated peer trains as soon as it is online",
 }

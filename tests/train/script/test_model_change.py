@@ -125,7 +125,7 @@ def test_a_version_of_another_model_is_no_success():
     board = SimpleNamespace(settings=SimpleNamespace(genesis=new_swarm()))
     run = SimpleNamespace(supervisor=SimpleNamespace(progress=SimpleNamespace(opened=SimpleNamespace(space=b"wide"))))
     saved = SimpleNamespace(newest=None, space_of=lambda _: b"narrow")
-    end = UntilDone(board, run, None, None, None, lambda: saved)._judge(
+    end = UntilDone(board, run, None, None, None, lambda: saved, None)._judge(
         SimpleNamespace(title="Version 1"), is_default=True
     )
     assert end.result == "unfit"
