@@ -1,4 +1,4 @@
-"""`--kill-one`: kills one daemon of a demo, and starts it again some rounds later."""
+"""`--kill-one`: kills one daemon of a demo, and starts it again some rounds later, or when the others wait."""
 
 from collections.abc import Sequence
 from time import monotonic
@@ -7,11 +7,12 @@ from rich.console import Console
 
 from netsim.demo.results import say
 from netsim.local_swarm import LocalDaemon
+from netsim.standstill import Standstill, waits_for_site
 from peer.status.device import Status
 
 KILLED_FROM, AWAY_ROUNDS = 1 / 3, 8  # killed after this share of the rounds, restarted this many rounds later
 KILLED_IN, AWAY_S = 3, 5.0  # if the number of rounds is unknown, because a script may end at any time
-SCRIPT_INTERVAL_S = 1.0  # between two rounds, because a small script would otherwise end before its site reconnects
+SCRIPT_INTERVAL_S = 1.0  # between two rounds, because a small script would otherwise end before the kill or the return
 
 
 class KillOne:
@@ -29,6 +30,7 @@ class KillOne:
         self._total_rounds = total_rounds
         self._kill_round = max(1, round(total_rounds * KILLED_FROM)) if total_rounds else KILLED_IN
         self._killed_s = 0.0
+        self._standstill = Standstill()
 
     def is_down(self, daemon: LocalDaemon) -> bool:
         """Return whether `daemon` was killed and has not been started again."""
@@ -51,11 +53,16 @@ class KillOne:
                 self.killed_at_round = own
                 self._killed_s = monotonic()
                 statuses[self.victim.index] = None
-                self._tell(f"was killed (SIGKILL) in round {own}; the others go on", console)
-        elif self.is_down(self.victim) and self._is_over(highest - self.killed_at_round, highest):
-            self.victim.start()
-            self.restarted_at_round = highest
-            self._tell(f"was started again when the others were in round {highest}", console)
+                self._tell(f"was killed (SIGKILL) in round {own}", console)
+        elif self.is_down(self.victim):
+            others = [status for place, status in enumerate(statuses) if place != self.victim.index]
+            if self._standstill.has_lasted(others, monotonic()) or self._is_over(
+                highest - self.killed_at_round, highest
+            ):
+                self.victim.start()
+                self.restarted_at_round = highest
+                were = "waited for it" if any(map(waits_for_site, others)) else "were"
+                self._tell(f"was started again when the others {were} in round {highest}", console)
 
     def _is_over(self, missed_rounds: int, highest: int) -> bool:
         is_late = highest >= self._total_rounds if self._total_rounds else monotonic() > self._killed_s + AWAY_S

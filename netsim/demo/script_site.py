@@ -22,6 +22,7 @@ class ScriptSite:
         self.name = name
         self.daemon = daemon
         self.failure = ""
+        self.has_wait_ended = False  # the run has gone on without a site that it needed
         self.last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self._read_bytes = 0
         self._topics: set[str] = set()  # of the notices so far
@@ -41,6 +42,8 @@ class ScriptSite:
                 case {"event": "notice", "topic": topic, "says": says, "do": do} if topic not in self._topics:
                     self._topics.add(topic)
                     lines.append(plain_line(f"Notice at site {self.name}: {says} {do}"))
+                case {"event": "sites_released"}:
+                    self.has_wait_ended = True
                 case {"event": "trainer_failed", "error": error}:
                     self.fail(error.partition(": ")[2] if error.startswith("trainer ") else error)
                 case {"event": "script_failed", "error": error}:

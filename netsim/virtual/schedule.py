@@ -209,6 +209,11 @@ class EventSchedule:
                 self._queue.at(0.0, self._stage.start, [peer])
         return sum(map(self._availability.is_due, range(len(self._names))))
 
+    @property
+    def awaits_session(self) -> bool:
+        """Whether churn will bring back a peer that is offline."""
+        return len(self._availability.members()) > len(self._stage.online())
+
     def actions(self) -> Iterator[tuple[ScheduledEvent, Callable[[], None]]]:
         """Yield each entry of the timeline, with the function that applies its event."""
         for number, (entry, event) in enumerate(zip(self._scenario.timeline, self._timeline, strict=True)):

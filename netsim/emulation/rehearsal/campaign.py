@@ -31,6 +31,7 @@ from netsim.emulation.rehearsal.site import FINISHED, STARTING
 from netsim.experiments.campaign import file_name
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
 from netsim.scenario.reading import warn_once
+from netsim.standstill import waits_for_site
 from peer.cli.scripts import with_program_found
 from peer.errors import ConfigError, MurmurationError
 from peer.evaluation.metrics import format_metric
@@ -144,7 +145,8 @@ def _show_progress(display: Display, run: Rehearsal) -> None:
         if site.is_online and status is not None and site.is_ready:
             cells += [str(status.num_members), format_metric(status.metric, status.accuracy_own)]
         table.add_row(*cells)
-        places.append(f"{site.name} {state if state in (OFFLINE, STARTING, FINISHED) else f'at epoch {epoch}'}")
+        place = f"{'waits ' * waits_for_site(status)}at epoch {epoch}"
+        places.append(f"{site.name} {state if state in (OFFLINE, STARTING, FINISHED) else place}")
     cuts = [f"{', '.join(one.sites)} {one.kind}" for one in run.stage.outages if one.is_cut and not one.has_ended]
     table.caption, table.caption_justify = "; ".join(cuts) or None, "left"
     display.draw(table, f"{elapsed:>7}: {'; '.join([', '.join(places), *cuts])}")

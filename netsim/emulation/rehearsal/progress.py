@@ -16,6 +16,7 @@ from peer.script.rehearsal import CUE, FOLDER, LAST_LINES, STEPS, Cue, StepRecor
 from peer.system.atomic import atomic_write
 
 EVERY_STEP = Cue(round=0)
+RETURNS = ("heal", "return")  # the events that end an outage
 _DECODER = msgspec.json.Decoder(StepRecord)
 
 
@@ -91,10 +92,12 @@ class ProgressTimeline:
         self._progress = progress
         self._lengths = lengths
         self._waiting: list[_Trigger] = []
+        self._early: list[_Trigger] = []
 
     @property
     def waiting(self) -> list[ScheduledEvent]:
-        return [trigger.entry for trigger in self._waiting]
+        """The events that have not happened."""
+        return [trigger.entry for trigger in self._waiting if trigger not in self._early]
 
     def add(self, entry: ScheduledEvent, action: Callable[[], None]) -> None:
         peers = [peer for peer, site in enumerate(self._sites) if entry.site in ("", site)]
@@ -105,13 +108,36 @@ class ProgressTimeline:
         cues = [trigger.cues[peer] for trigger in self._waiting if peer in trigger.cues] or [Cue()]
         return Cue(min(cue.epoch for cue in cues), min(cue.round for cue in cues))
 
-    def fire_next(self) -> bool:
-        """Apply the first event of the timeline that is due. Return whether there was one."""
+    def fire_next(self) -> ScheduledEvent | None:
+        """Apply the first event of the timeline that is due, and return its entry."""
         trigger = next(filter(self._is_due, self._waiting), None)
-        if trigger is not None:
-            self._waiting.remove(trigger)
+        if trigger is None:
+            return None
+        self._waiting.remove(trigger)
+        trigger.action()
+        return trigger.entry
+
+    def return_early(self, faults: Callable[[], object]) -> ScheduledEvent | None:
+        """Apply the first return that changes the `faults`, and the other events of its time. Return its entry.
+
+        A return also keeps its planned time, because it may have to end an outage that has not begun yet.
+        """
+        before = faults()
+        for trigger in [one for one in self._waiting if one.entry.event.name in RETURNS]:
             trigger.action()
-        return trigger is not None
+            if faults() != before:
+                for other in [one for one in self._waiting if one.cues == trigger.cues and one is not trigger]:
+                    other.action()
+                    self._note_early(other)
+                self._note_early(trigger)
+                return trigger.entry
+        return None
+
+    def _note_early(self, trigger: _Trigger) -> None:
+        if trigger.entry.event.name in RETURNS:
+            self._early.append(trigger)
+        else:
+            self._waiting.remove(trigger)
 
     def _cue_for(self, entry: ScheduledEvent, peer: int) -> Cue:
         if entry.at_round is not None:
@@ -129,3 +155,9 @@ class ProgressTimeline:
             if last is not None and last.is_end and (trigger.entry.at_share is not None or last.epochs >= cue.epoch):
                 return True
         return False
+
+
+def time_of(entry: ScheduledEvent) -> str:
+    """Return the time of an event as in its scenario, such as "at_epoch = 4"."""
+    times = {"at_s": entry.at_s, "at_round": entry.at_round, "at_epoch": entry.at_epoch, "at_share": entry.at_share}
+    return next(f"{key} = {time:g}" for key, time in times.items() if time is not None)

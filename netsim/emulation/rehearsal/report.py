@@ -19,6 +19,7 @@ from netsim.emulation.rehearsal.results import (
 )
 from netsim.emulation.rehearsal.run import LOGS, VERSION_REPORT
 from peer.evaluation.metrics import ACCURACY, format_metric
+from peer.quoting import listed
 from peer.versions.report.charts import XY, SvgChart, span
 from peer.versions.report.html import document, facts_table, table
 
@@ -56,15 +57,23 @@ def _conclusion(results: Results) -> str:
     last = results.runs[-1]
     if last.failure:
         return f"The run {results.title_of(last)} has ended without a result."
+    flawed = [results.title_of(run) for run in results.runs if run.version and run.version.flaw]
+    unready = f" The version is not ready in the run{'s' * (len(flawed) > 1)} {listed(flawed)}." if flawed else ""
+    unknown = [run for run in results.runs if run.metric and any(site.score is None for site in run.sites)]
+    unjudged = [f" In the run {results.title_of(run)}, the export has no score from some sites." for run in unknown[:1]]
+    return "".join([_largest_change(results), unready, *unjudged])
+
+
+def _largest_change(results: Results) -> str:
     distances = [(distance, run) for run in results.runs if (distance := results.distance_of(run)) is not None]
     if not distances or results.metric == LOSS:
         return f"The script has run to its end in {len(results.runs)} run{'s' * (len(results.runs) > 1)}."
     distance, run = max(distances, key=lambda pair: abs(pair[0]))
-    if unknown := [one for one in results.runs if any(site.score is None for site in one.sites)]:
-        return f"In the run {results.title_of(unknown[0])}, the export has no score from some sites."
     change = distance_text(results.metric, distance)
     at_sites = [(one, name, run) for run in results.runs for name, one in results.changes_of(run).items() if one]
-    mean = f"The largest change of the export's {results.metric} is {change}, in the run {results.title_of(run)}."
+    mean = (
+        f"The largest measured change of the export's {results.metric} is {change}, in the run {results.title_of(run)}."
+    )
     if not at_sites:
         return mean
     largest, name, run = max(at_sites, key=lambda found: abs(found[0]))
@@ -78,7 +87,8 @@ def _section(number: int, run: RunResult, results: Results) -> str:
     if run.last_lines:
         parts.append("<pre>{}</pre>".format(escape("\n".join(run.last_lines))))
     notices = [f"Notice at {site.name}: {one.says} {one.do}" for site in run.sites for one in site.notices]
-    parts += map(_paragraph, [" ".join(map(str, run.outages)), *remarks_on(run, results), *notices])
+    course = " ".join([*map(str, run.outages), *run.waits.sentences])
+    parts += map(_paragraph, [course, *remarks_on(run, results), *notices])
     if not run.failure and any(site.last_model_scores for site in run.sites):
         parts.append(_models_table(run))
     if any(site.samples for site in run.sites):

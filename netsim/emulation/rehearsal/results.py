@@ -20,8 +20,13 @@ NO_EVALUATE = (
 )
 EPOCHS = '"0.5 at west" means half an epoch at the site west.'
 MEANS = (
-    "The last two columns are means over all sites, for the export and for the model that each script ends with."
+    'The columns "export" and "last models" are means over all sites. A last model is the one that a script ends with.'
     " A mean needs the scores of all sites."
+)
+DISTANCE = "The distance is the sites' mean change from the undisturbed run. Single runs also differ by chance."
+WAITS = (
+    "A rehearsal shortens the wait for a missing site. A return that is timed by epochs or rounds comes early."
+    " If no event brings the site back, the wait expires early."
 )
 OTHER_LENGTH = 0.5  # epochs by which a loop must differ from the undisturbed one for a remark
 
@@ -52,6 +57,26 @@ class FaultSpan(msgspec.Struct, frozen=True, kw_only=True):
         verb = "were" if len(self.sites) > 1 else "was"
         end = f"to {self.until_s:.0f} s" if self.has_ended else "s to the end"
         return f"{listed(self.sites)} {verb} {self.kind} from {self.from_s:.0f} {end}."
+
+
+class Waits(msgspec.Struct, frozen=True, kw_only=True):
+    """The waits of one run for its missing sites."""
+
+    sites: tuple[str, ...] = ()  # that have waited
+    seconds: float = 0.0  # in which any of them has reported a wait
+    early_returns: tuple[str, ...] = ()  # a sentence for each event that came before its time
+    has_expired: bool = False  # the run has gone on without a site that it needed
+
+    @property
+    def cell(self) -> str:
+        words = [f"{self.seconds:.0f} s"] * bool(self.sites) + ["early return"] * bool(self.early_returns)
+        return ", ".join(words + ["expired"] * self.has_expired) or "-"
+
+    @property
+    def sentences(self) -> list[str]:
+        waited = [f"{listed(self.sites)} waited for {self.seconds:.0f} s in all."] if self.sites else []
+        expired = ["The wait expired, so the run went on without the missing sites."] * self.has_expired
+        return [*waited, *self.early_returns, *expired]
 
 
 class SiteResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,6 +110,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     failure: str = ""  # why the run has ended early
     last_lines: tuple[str, ...] = ()  # of a script that has failed
+    waits: Waits = Waits()
 
     def figure_of(self, site: SiteResult) -> float | None:
         """Return the site's score, or else its training loss."""
@@ -144,11 +170,19 @@ def table_of(results: Results) -> Table:
             _by_site([(site.name, site.missed_epochs) for site in run.sites]),
             _by_site([(site.name, site.repeated_epochs) for site in run.sites]),
             *_means_of(run, results.metric),
+            run.waits.cell,
+            _readiness(run),
         ]
         for run in results.runs
     ]
     head = ["variant", *names, "distance", "time", "missed epochs", "repeated epochs", "export", "last models"]
-    return Table(head, rows, range(1, len(names) + 3))
+    return Table([*head, "wait", "version"], rows, range(1, len(names) + 3))
+
+
+def _readiness(run: RunResult) -> str:
+    if run.version is None:
+        return "-"
+    return "not ready" if run.version.flaw else "ready" if run.version.number else "provisional"
 
 
 def _means_of(run: RunResult, metric: str) -> tuple[str, str]:
@@ -174,14 +208,12 @@ def legend_of(results: Results) -> str:
     """Return the sentences that explain the table."""
     if all(run.failure for run in results.runs):
         return "No run has ended with a model."
+    waits = [WAITS] * any(run.waits.early_returns or run.waits.has_expired for run in results.runs)
     if results.metric == LOSS:
-        return NO_EVALUATE
+        return " ".join([NO_EVALUATE, *waits])
     figures = f"Each site has measured the export with its own `evaluate` ({results.metric}). {MEANS} {EPOCHS}"
-    if not any(results.undisturbed(run.seed) for run in results.runs):
-        return figures
-    return (
-        f"{figures} The distance is the sites' mean change from the undisturbed run. Single runs also differ by chance."
-    )
+    distance = [DISTANCE] * any(results.undisturbed(run.seed) for run in results.runs)
+    return " ".join([figures, *distance, *waits])
 
 
 def distance_text(metric: str, distance: float | None) -> str:

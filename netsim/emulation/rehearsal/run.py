@@ -19,16 +19,20 @@ from netsim.emulation.rehearsal.hold import Hold
 from netsim.emulation.rehearsal.last_models import LastModels
 from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.emulation.rehearsal.population import ScriptPopulation
-from netsim.emulation.rehearsal.progress import EVERY_STEP, ProgressTimeline
+from netsim.emulation.rehearsal.progress import EVERY_STEP, RETURNS, ProgressTimeline, time_of
 from netsim.emulation.rehearsal.results import RunResult
 from netsim.emulation.rehearsal.site import RehearsedSite
 from netsim.emulation.rehearsal.stage import ScriptWorld
+from netsim.emulation.rehearsal.waits import ShortWaits
 from netsim.emulation.stage import LivePeer, stop_all
 from netsim.local_swarm import SwarmError
 from netsim.scenario.scenario_file import ScheduledEvent
+from netsim.standstill import waits_for_site
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.schedule import EventSchedule
 from peer.cli.swarm.versions import write_version_report
+from peer.config.features import waits_for_sites
+from peer.core.run.needs import MAX_SITES
 from peer.errors import ConfigError, MurmurationError
 from peer.status.waiting import Wait
 
@@ -55,6 +59,8 @@ class Rehearsal:
             raise ConfigError("no site is online at the start; keep one out of `join` and `churn`")
         population.fill(folders, num_first)
         self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
+        self._waits = ShortWaits(self.sites, self.stage, self._timeline)
+        self._needs_sites = waits_for_sites(population.swarm_file(num_first)) and len(self.sites) <= MAX_SITES
         self._hold = Hold(self.sites, self.stage)
         self._last_models = LastModels(self.sites)
         self._began_s: float | None = None
@@ -118,6 +124,7 @@ class Rehearsal:
         now_s = time.monotonic() - self._began_s
         self.queue.at(now_s, self._fire, now_s)
         self.queue.run(now_s)
+        self._waits.update(now_s, awaits_return=self._awaits_planned_return or self._schedule.awaits_session)
         self._hold.update(now_s)
         for peer, site in enumerate(self.sites):
             site.sample(now_s)
@@ -134,13 +141,14 @@ class Rehearsal:
                 self.queue.at(entry.at_s, action)
 
     def _fire(self, now_s: float) -> None:
-        """Apply the events that the scripts have reached. One that ends an outage holds them."""
+        """Apply the events that the scripts have reached. The end of an outage holds them, unless they wait."""
         while True:
             self.stage.note_outages([site.name for site in self.sites if not site.is_ready])
             before = self.stage.faults()
-            if not self._timeline.fire_next():
+            if (entry := self._timeline.fire_next()) is None:
                 return
-            if before - self.stage.faults():
+            is_awaited = entry.event.name == "return" and self._needs_sites and not self._waits.result.has_expired
+            if before - self.stage.faults() and not is_awaited:
                 self._hold.begin(now_s)
 
     def _is_over(self) -> bool:
@@ -154,7 +162,8 @@ class Rehearsal:
     @property
     def _awaits_planned_return(self) -> bool:
         """Whether an outage lasts, and an event at a later second may end it."""
-        planned_s = [self.stage.last_planned_s, *(entry.at_s or 0.0 for entry in self._plan.scenario.timeline)]
+        returns = [entry for entry in self._plan.scenario.timeline if entry.event.name in (*RETURNS, "join")]
+        planned_s = [self.stage.last_planned_s, *(entry.at_s or 0.0 for entry in returns)]
         return self.stage.is_disturbed and self.queue.now < max(planned_s)
 
     def _agrees_with_its_side(self, site: RehearsedSite) -> bool:
@@ -185,6 +194,7 @@ class Rehearsal:
         busy = [site for site in self.sites if not (site.rests or self._last_models.is_waiting(site))]
         runs_last_lines = any(site.progress.has_ended and site.version for site in busy)
         is_waiting |= any(status.wait_reason == Wait.LOST_SITES for status in known)  # that wait has its own limit
+        is_waiting |= self._schedule.awaits_session and any(map(waits_for_site, known))
         if state != self._last_change[0] or is_working or runs_last_lines or is_waiting:
             self._last_change = state, now_s
         elif now_s > self._last_change[1] + VERSION_LIMIT_S:
@@ -206,6 +216,7 @@ class Rehearsal:
             metric=max(site.metric for site in self.sites),
             sites=tuple(site.result(version, furthest) for site in self.sites),
             outages=tuple(self.stage.outages),
+            waits=self._waits.result,
             version=version,
             exported_by=exporter.name if exporter else "",
             warnings=(*self._hold.warnings, *missed),
@@ -222,6 +233,4 @@ def _site(population: ScriptPopulation, backend: Backend, peer: int, folder: Pat
 
 
 def _too_late(entry: ScheduledEvent) -> str:
-    times = {"at_s": entry.at_s, "at_round": entry.at_round, "at_epoch": entry.at_epoch, "at_share": entry.at_share}
-    when = next(f"{key} = {time:g}" for key, time in times.items() if time is not None)
-    return f"The event {entry.event.name} did not happen, because the run ended before {when}."
+    return f"The event {entry.event.name} did not happen, because the run ended before {time_of(entry)}."
