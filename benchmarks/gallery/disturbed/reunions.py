@@ -2,36 +2,42 @@
 
     python -m benchmarks.gallery.disturbed.reunions --fashion FOLDER [adam/halves/101 'sgd/*' ...]
 
-Each run is compared with the undisturbed one of its case and seed, and gets a row of the table. The exit code is 1 if a
-run fails, or if the export or a script's last model loses more than two points. The further cases may lose three.
+The table has the mean of each case and event over its seeds, and its difference from the undisturbed runs of these
+seeds. The exit code is 1 if a run fails, or if the mean of the exports or the last models loses more than two points.
+Each finished run stays in --logs, so the same command resumes after a kill. Delete that folder to measure again.
 """
 
 import argparse
 import math
 import shutil
 import sys
-from collections.abc import Iterator
-from functools import cache
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
+import msgspec
 import safetensors.torch
 import torch
 
-from benchmarks.gallery.__main__ import SEEDS
+from benchmarks.gallery.__main__ import SEEDS, mean_of
 from benchmarks.gallery.data import Sources
 from benchmarks.gallery.disturbed.__main__ import CASES, chosen_runs, emulated
-from benchmarks.gallery.disturbed.cases import MAIN, VARIANTS
+from benchmarks.gallery.disturbed.cases import MAIN
 from benchmarks.gallery.disturbed.events import EPOCHS, Disturbance, Entry
 from benchmarks.gallery.misses import report_misses
 from benchmarks.gallery.runs import Figures, Run
 from netsim.emulation.rehearsal.results import RunResult
 from netsim.local_swarm import SwarmError
+from peer.system.atomic import atomic_write
 
 SITES, ROWS = ("0", "1", "2", "3"), 3200
 LARGE, SMALL = ("1",), ("3",)  # they have three and two classes, or 30 and 19 % of the rows
 NINE_TENTHS = 9 * EPOCHS // 10
-MAIN_LIMIT, FURTHER_LIMIT = 0.02, 0.03
+LIMIT = 0.02
+USUAL_RUNS = ("adam/*", "sgd/*", "modest/*", "dadao/*")
+RESULT_FILE = "result.json"
 SLOWER = 20  # the factor of the slow side's steps during a cut
 SETTINGS = (
     f"peers.count={len(SITES)}",
@@ -39,8 +45,8 @@ SETTINGS = (
     "world.step_s.value=0.005",
 )
 HEAD = """\
-| case | event | seed | last model, export | undisturbed | time, undisturbed | most epochs missed, repeated |
-|---|---|--:|--:|--:|--:|--:|"""
+| case | event | exports | mean: last model, export | difference | time, wait | most missed, repeated | not ready |
+|---|---|--:|--:|--:|--:|--:|--:|"""
 
 
 def _listed(sites: tuple[str, ...]) -> Entry:
@@ -84,18 +90,18 @@ class Result(NamedTuple):
 
 
 def all_runs() -> Iterator[tuple[str, str, int]]:
-    """Yield the case, the event and the seed of each disturbed run."""
-    for name in MAIN:
-        yield from ((name, event, SEEDS[0]) for event in EVENTS if event != "none")
-        yield from ((name, "halves", seed) for seed in SEEDS[1:])
-    yield from ((name, "halves", SEEDS[0]) for name in VARIANTS if name not in ("unequal", "language"))
+    """Yield the case, the event and the seed of each run."""
+    for name in CASES:
+        events = EVENTS if name in MAIN else () if name in ("unequal", "language") else ("none", "halves")
+        yield from ((name, event, seed) for event in events for seed in SEEDS)
 
 
-@cache
 def measured(name: str, event: str, seed: int, fashion: Path, logs: Path) -> Result:
-    """Run the swarm. Raises `SwarmError`."""
-    case = CASES[name].case._replace(sites=len(SITES), rows=ROWS)
+    """Run the swarm, unless `logs` has its result. Raises `SwarmError`."""
     folder = logs.absolute() / f"{name}-{event}-{seed}"
+    if (folder / RESULT_FILE).exists():
+        return msgspec.json.decode((folder / RESULT_FILE).read_bytes(), type=Result)
+    case = CASES[name].case._replace(sites=len(SITES), rows=ROWS)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     data = case.data(Sources(fashion, Path(), Path()))
@@ -103,41 +109,56 @@ def measured(name: str, event: str, seed: int, fashion: Path, logs: Path) -> Res
     run = Run(case, sites, data.test)
     swarm = emulated(run, folder, Disturbance(EVENTS[event]), (*SETTINGS, *CASES[name].settings))
     export = safetensors.torch.load_file(folder / "swarm" / swarm.folder / "model" / "model.safetensors")
-    return Result(run.figures(sites, export), swarm)
+    result = Result(run.figures(sites, export), swarm)
+    atomic_write(folder / RESULT_FILE, msgspec.json.encode(result))
+    return result
 
 
-def cells_of(result: Result, calm: Result) -> list[str]:
+def changes_of(pairs: Sequence[tuple[Result, Result]]) -> tuple[float, float]:
+    """Return the mean change of the last model and of the export. A pair has a run and its undisturbed one."""
+    own, calm = (mean_of([result.scores for result in results]) for results in zip(*pairs, strict=True))
+    return round(own.last - calm.last, 6), round(own.export - calm.export, 6)  # exactly two points are no miss
+
+
+def cells_of(pairs: Sequence[tuple[Result, Result]]) -> list[str]:
     """Return the figures of a row."""
-    sites = result.swarm.sites
+    scores, swarms = [result.scores for result, _ in pairs], [result.swarm for result, _ in pairs]
+    mean, sites = mean_of(scores), [site for swarm in swarms for site in swarm.sites]
     return [
-        *(f"{100 * one.scores.last:.1f}, {100 * one.scores.export:.1f}" for one in (result, calm)),
-        f"{result.swarm.seconds:.0f} s, {calm.swarm.seconds:.0f} s",
+        ", ".join(f"{100 * one.export:.1f}" for one in scores),
+        f"{100 * mean.last:.1f}, {100 * mean.export:.1f}",
+        ", ".join(f"{100 * change:+z.1f}" for change in changes_of(pairs)),
+        f"{fmean(one.seconds for one in swarms):.0f} s, {fmean(one.waits.seconds for one in swarms):.0f} s",
         f"{max(site.missed_epochs for site in sites):.0f}, {max(site.repeated_epochs for site in sites):.0f}",
+        str(sum(bool(one.version and one.version.flaw) for one in swarms)),
     ]
 
 
 def main() -> None:
-    """Play the chosen runs, and print their rows."""
+    """Play the chosen runs, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("runs", nargs="*", default=["*"], help="patterns for CASE/EVENT/SEED")
+    parser.add_argument("runs", nargs="*", default=USUAL_RUNS, help="patterns for CASE/EVENT/SEED; '*' adds more cases")
     parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
     parser.add_argument("--logs", type=Path, default=Path("runs/reunions"), help="gets the report of each run")
     given = parser.parse_args()
     chosen = chosen_runs(all_runs(), given.runs, parser)
     torch.set_num_threads(1)
-    print(HEAD)
+    rows: dict[tuple[str, str], list[tuple[Result, Result]]] = defaultdict(list)
     missed = {}
-    for title, (name, event, seed) in chosen.items():
+    for number, (title, (name, event, seed)) in enumerate(chosen.items(), start=1):
         try:
             result, calm = (measured(name, one, seed, given.fashion, given.logs) for one in (event, "none"))
         except SwarmError as error:
             print(f"{title}: {error}", file=sys.stderr)
             missed[title] = math.inf
             continue
-        print(f"| {' | '.join([name, event, str(seed), *cells_of(result, calm)])} |", flush=True)
-        lost = max(calm.scores.last - result.scores.last, calm.scores.export - result.scores.export)
-        if lost > (MAIN_LIMIT if name in MAIN else FURTHER_LIMIT):
-            missed[title] = lost
+        print(f"Run {number} of {len(chosen)}, {title}: {100 * result.scores.export:.1f} %", file=sys.stderr)
+        rows[name, event].append((result, calm))
+    print(HEAD)
+    for (name, event), pairs in rows.items():
+        print(f"| {' | '.join([name, event, *cells_of(pairs)])} |")
+        if (lost := -min(changes_of(pairs))) > LIMIT:
+            missed[f"{name}/{event}"] = lost
     sys.exit(report_misses(missed))
 
 

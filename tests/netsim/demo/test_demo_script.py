@@ -22,6 +22,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.node.layouts import TOPIC
 from peer.script.files import ScriptEndRecord, ScriptFiles
 from peer.status.device import TrainerStatus
+from peer.status.waiting import Wait
 from peer.train.client.liveness import ResourceUsage
 from tests.control.a_status import a_status
 from tests.wording import mentions
@@ -170,12 +171,18 @@ def test_only_new_files_that_belong_to_no_site_are_shared() -> None:
         assert shared_files([Path()], 1.0, ("0", "1")) == shared
 
 
-def test_a_site_returns_soon_if_the_others_make_no_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("total", "wait", "last_actions"),
+    [(0, Wait.NOTHING, ["kill", "start"]), (9, Wait.MISSING_SITES, ["kill", "start"]), (9, Wait.NOTHING, ["kill"])],
+)
+def test_a_site_returns_soon_if_the_others_make_no_rounds(
+    monkeypatch: pytest.MonkeyPatch, total: int, wait: Wait, last_actions: list[str]
+) -> None:
     done: list[str] = []
     for action in ("kill", "start"):
         monkeypatch.setattr(LocalDaemon, action, lambda _, action=action: done.append(action))
-    away = kill_one.KillOne(LocalDaemon(1, Path(), ""), "south", 0)
-    for now_s, round, actions in ((0, 2, []), (1, 3, ["kill"]), (2, 3, ["kill"]), (7, 3, ["kill", "start"])):
+    away = kill_one.KillOne(LocalDaemon(1, Path(), ""), "south", total)
+    for now_s, round, actions in ((0, 2, []), (1, 3, ["kill"]), (2, 3, ["kill"]), (7, 3, last_actions)):
         monkeypatch.setattr(kill_one, "monotonic", lambda now_s=now_s: now_s)
-        away.advance([a_status(round=round), a_status(round=round)], Console(file=io.StringIO()))
+        away.advance([a_status(round=round, wait_reason=wait), a_status(round=round)], Console(file=io.StringIO()))
         assert done == actions

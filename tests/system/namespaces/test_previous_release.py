@@ -44,6 +44,7 @@ with murmuration.join(model, samples=80, batch_size=20, evaluate=error, higher_i
 SCENARIO = """
 name = "cut"
 rounds.deadline_s = 1.0
+rounds.needs = "none"  # the previous release has no wait
 links.latency_s = { name = "constant", value = 0.0 }
 timeline = [
   { at_epoch = 6, event = { name = "partition", who = { name = "listed", peers = ["1"] } } },

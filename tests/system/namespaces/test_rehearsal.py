@@ -48,10 +48,12 @@ timeline = [
 """
 
 
-def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_export(tmp_path):
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("needs", ["all", "none"])
+def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_export(tmp_path, needs):
     skip_without_lab()
     (tmp_path / "train.py").write_text(SCRIPT)
-    (tmp_path / "cut.toml").write_text(SCENARIO)
+    (tmp_path / "cut.toml").write_text(f'rounds.needs = "{needs}"{SCENARIO}')
     command = [*COMMAND, "emulate", "cut.toml", "--sites", "0,1", "--", sys.executable, "train.py", "{site}"]
     with subprocess.Popen(
         command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -70,7 +72,14 @@ def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_expor
     assert "6.5 from 0, 12.5 from 1" in output
     logs = (tmp_path / "runs/cut/cut/daemons").glob("*/daemon.log")
     alone = [line["round"] for log in logs for line in round_lines(log) if not line["num_heard"]]
-    assert min(alone) >= 2, "the cut comes in round 3, when the other site may still be in round 2"
+    if needs == "none":
+        assert min(alone) >= 2, "the cut comes in round 3, when the other site may still be in round 2"
+        assert not any(run["waits"].values())
+    else:
+        assert not alone
+        assert [(site["missed_epochs"], site["repeated_epochs"]) for site in run["sites"]] == [(0, 0), (0, 0)]
+        assert (run["waits"]["sites"], run["waits"]["has_expired"], run["warnings"]) == (["0", "1"], False, [])
+        assert "s, early return" in output
     assert not [space for space in leftovers(of_the_living=True) if f"-{process.pid}-" in space.name]
 
 

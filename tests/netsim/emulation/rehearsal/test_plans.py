@@ -33,7 +33,7 @@ def planned(text="", *settings, sites="a,b,c"):
 @pytest.mark.parametrize("sites", ["a,b", "0,1,2", "1,0", "a,b,c,d,e,f,g,h,i"])
 def test_the_disasters_fit_any_number_of_sites_and_hit_the_last_one(sites):
     plans = plan_runs("disasters", SCRIPT, sites, (), ())
-    faults = ["kill", "stopped", "cut-off", "halves", "late", "slow-line"]
+    faults = ["kill", "stopped", "lost", "cut-off", "halves", "late", "slow-line"]
     assert [plan.variant for plan in plans] == ["undisturbed", *faults]
     assert usual_world(plans) == "namespaces"
     check_runs(plans, "disasters", "namespaces", runs_here=False)

@@ -81,14 +81,15 @@ def test_a_slow_site_rests_in_proportion_to_its_step(tmp_path, monkeypatch):
 def test_an_event_happens_once_at_the_step_where_a_script_waits(tmp_path, time, cues, site, first_step):
     sites, fired = [Site(tmp_path / name) for name in "ab"], []
     timeline = ProgressTimeline("ab", [one.progress for one in sites], [10, 20])
-    timeline.add(ScheduledEvent(event=ComponentSpec("heal"), **time), lambda: fired.append(1))
+    entry = ScheduledEvent(event=ComponentSpec("heal"), **time)
+    timeline.add(entry, lambda: fired.append(1))
     assert [timeline.cue_of(0), timeline.cue_of(1)] == cues
     if "site" in time:
         sites[1].takes(100)
     sites[site].takes(first_step - 1)
     assert not timeline.fire_next()
     sites[site].takes(first_step)
-    assert [timeline.fire_next(), timeline.fire_next(), fired] == [True, False, [1]]
+    assert [timeline.fire_next(), timeline.fire_next(), fired] == [entry, None, [1]]
     assert timeline.cue_of(0) == Cue()
 
 
@@ -99,4 +100,4 @@ def test_a_loop_that_ends_early_has_done_all_shares_but_not_all_epochs(tmp_path)
     for entry in entries:
         timeline.add(entry, lambda: None)
     site.takes(20, is_end=True)
-    assert [timeline.fire_next(), timeline.fire_next(), timeline.waiting] == [True, False, entries[:1]]
+    assert [timeline.fire_next(), timeline.fire_next(), timeline.waiting] == [entries[1], None, entries[:1]]

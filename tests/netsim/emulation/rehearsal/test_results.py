@@ -2,6 +2,7 @@
 
 import io
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from rich.console import Console
@@ -14,6 +15,7 @@ from netsim.emulation.rehearsal.results import (
     RunResult,
     Sample,
     SiteResult,
+    Waits,
     legend_of,
     remarks_on,
     table_of,
@@ -63,12 +65,12 @@ def test_a_row_compares_the_export_with_the_undisturbed_one():
 def test_a_last_model_gets_the_mean_of_all_sites_beside_that_of_the_export(of_a, of_b, cell):
     one = results(run("cut", site("a", 0.9, last_model_scores=of_a), site("b", 0.8, last_model_scores=of_b)))
     head, (row,), _ = table_of(one)
-    assert (head[7:], row[7:]) == (["export", "last models"], ["85.0 %", cell])
+    assert (head[7:9], row[7:9]) == (["export", "last models"], ["85.0 %", cell])
     assert ("last model of b" in report_page(one)) == bool(of_b)
 
 
 @pytest.mark.parametrize(
-    ("width", "is_terminal", "tables"), [(60, True, 3), (80, True, 2), (140, True, 1), (60, False, 1)]
+    ("width", "is_terminal", "tables"), [(60, True, 3), (80, True, 2), (160, True, 1), (60, False, 1)]
 )
 def test_a_narrow_terminal_gets_several_tables_and_no_broken_cell(width, is_terminal, tables):
     cut = run("cut", site("a", 1.0, repeated_epochs=10.5), site("b", 0.5, missed_epochs=4, repeated_epochs=2))
@@ -89,6 +91,22 @@ def test_a_site_without_a_score_gives_no_distance_because_the_others_would_hide_
 def test_the_conclusion_names_a_site_whose_loss_the_mean_hides():
     late = run("late", site("a", 1.0), site("b", 0.6))
     assert mentions(report_page(results(CALM, late)), "At one site, it is -20.0 points: b, in late")
+
+
+def test_a_wait_and_a_version_that_is_not_ready_are_in_the_table_and_the_report():
+    early = Waits(sites=("a",), seconds=7.2, early_returns=("The event heal came early.",))
+    lost = replace(CALM, variant="lost", version=replace(VERSION, flaw="incomplete"))
+    lost = replace(lost, waits=Waits(sites=("a",), seconds=3.1, has_expired=True))
+    three = results(CALM, replace(CALM, variant="cut", waits=early), lost)
+    cells = [["-", "ready"], ["7 s, early return", "ready"], ["3 s, expired", "not ready"]]
+    assert [row[9:] for row in table_of(three).rows] == cells
+    assert mentions(report_page(three), "not ready in the run lost … a waited for 7 s … heal came early … wait expired")
+
+
+def test_results_from_before_the_wait_still_open():
+    stored = msgspec.to_builtins(CALM)
+    del stored["waits"]
+    assert msgspec.convert(stored, RunResult) == CALM
 
 
 def test_other_versions_and_a_loop_that_began_again_are_remarked():

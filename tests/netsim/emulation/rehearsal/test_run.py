@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
+from netsim import standstill
 from netsim.emulation.backends import LoopbackBackend
-from netsim.emulation.rehearsal import hold
+from netsim.emulation.rehearsal import hold, waits
 from netsim.emulation.rehearsal import run as module
 from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
@@ -12,17 +13,20 @@ from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import SwarmError
 from peer.script.rehearsal import CUE, TO_SCORE, Cue, StepRecord, rehearsed_loop
 from peer.status.device import TrainerStatus
+from peer.status.waiting import Wait
 from tests.control.a_status import a_status
 from tests.netsim.emulation.test_stage import Daemon
+from tests.wording import mentions
 
 LAST = '{ name = "listed", peers = [-1] }'
 
 
 class Pretended(Daemon):
-    trainer = "busy"
+    trainer, wait, num_members = "busy", Wait.NOTHING, 3
 
     def status(self):
-        return a_status(trainer=TrainerStatus(state=self.trainer), num_neighbours_linked=2) if self.runs else None
+        known = {"num_neighbours_linked": 2, "wait_reason": self.wait, "num_members": self.num_members}
+        return a_status(trainer=TrainerStatus(state=self.trainer), **known) if self.runs else None
 
     @property
     def loop(self):
@@ -44,18 +48,92 @@ class Backend(LoopbackBackend):
 def rehearsal(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "POLL_S", 0)
     monkeypatch.setattr(hold, "NEWS_S", -1)
+    monkeypatch.setattr(standstill, "STANDSTILL_S", 0)
+    monkeypatch.setattr(waits, "_end_wait", lambda site: site.device.daemon.said.append("continue"))
 
-    def made(timeline):
+    def made(timeline, *settings, sites="a,b"):
         (tmp_path / "own.toml").write_text(f'name = "own"\ntimeline = [{timeline}]')
-        (plan,) = plan_runs(str(tmp_path / "own.toml"), ["python"], "a,b", (), ())
+        (plan,) = plan_runs(str(tmp_path / "own.toml"), ["python"], sites, (), settings)
         return Rehearsal(plan, ScriptPopulation(plan), Backend(), tmp_path, [])
 
     return made
 
 
-def test_the_others_wait_at_the_end_of_an_outage_until_its_site_is_ready(rehearsal):
+def play(run, story):
+    with pytest.raises(StopIteration):
+        run.play(lambda _: next(story))
+
+
+def away(site, epoch, more=""):
+    who = f'{{ name = "listed", peers = ["{site}"] }}'
+    return f'{{ at_epoch = {epoch}, event = {{ name = "leave", who = {who}{more} }} }}'
+
+
+def test_a_return_comes_early_when_all_loops_wait_and_again_for_a_later_outage(rehearsal, tmp_path):
+    slow = f'{{ at_epoch = 9, event = {{ name = "slow-down", factor = 4, who = {LAST} }} }}'
+    back = '{ at_epoch = 9, event = { name = "return" } }'
+    run = rehearsal(f"{away('c', 2)}, {away('b', 4)}, {back}, {slow}", sites="a,b,c")
+    a, b, c = (site.device.daemon for site in run.sites)
+
+    def story():
+        a.takes(9)
+        a.wait = Wait.MISSING_SITES
+        yield
+        yield
+        assert not c.runs, "b still trains"
+        b.wait = Wait.MISSING_SITES
+        yield
+        assert (c.runs, b.runs) == (True, True)
+        assert (a.cue, c.cue) == (Cue(epoch=4), Cue(epoch=4, slowdown=4))
+        a.wait = b.wait = Wait.NOTHING
+        a.takes(17)
+        yield
+        assert not b.runs
+        a.wait = c.wait = Wait.MISSING_SITES
+        yield
+        assert b.runs
+        assert not any("continue" in one.said for one in (a, b, c))
+
+    play(run, story())
+    result = run.conclude(tmp_path / "own", "there is no export").waits
+    assert (result.sites, len(result.early_returns), result.has_expired) == (("a", "b", "c"), 2, False)
+    assert mentions(result.early_returns[0], "return … before at_epoch = 9")
+
+
+@pytest.mark.parametrize(
+    ("timeline", "num_members", "expires"),
+    [
+        (away("c", 2), 2, True),
+        (away("c", 2), 1, False),  # a and b have not connected yet
+        (away("c", 2, ", for_s = 900"), 2, False),
+        (away("c", 2) + ', { at_s = 900, event = { name = "return" } }', 2, False),
+        (
+            away("c", 2) + ', { at_epoch = 9, event = { name = "return", who = { name = "listed", peers = [0] } } }',
+            2,
+            True,
+        ),
+        ("", 3, False),
+    ],
+)
+def test_a_wait_expires_only_if_no_event_brings_the_site_back(rehearsal, timeline, num_members, expires):
+    run = rehearsal(timeline, sites="a,b,c")
+    daemons = [site.device.daemon for site in run.sites]
+
+    def story():
+        daemons[0].takes(9)
+        for one in daemons:
+            one.wait, one.num_members = Wait.MISSING_SITES, num_members
+        yield
+        yield
+        assert ["continue" in one.said for one in daemons] == [expires, expires, False]
+        assert daemons[2].runs == (not timeline)
+
+    play(run, story())
+
+
+def test_without_the_run_s_wait_the_others_are_held_at_the_end_of_an_outage_until_its_site_is_ready(rehearsal):
     leave = f'{{ at_epoch = 2, event = {{ name = "leave", who = {LAST} }} }}'
-    run = rehearsal(leave + ', { at_epoch = 5, event = { name = "return" } }')
+    run = rehearsal(leave + ', { at_epoch = 5, event = { name = "return" } }', "rounds.needs=none")
     a, b = (site.device.daemon for site in run.sites)
 
     def story():
@@ -81,9 +159,7 @@ def test_the_others_wait_at_the_end_of_an_outage_until_its_site_is_ready(rehears
         yield
         assert a.cue != Cue(), "a script that restarts to skip its missed epochs is not back yet"
 
-    steps = story()
-    with pytest.raises(StopIteration):
-        run.play(lambda _: next(steps))
+    play(run, story())
 
 
 def test_a_site_in_its_last_lines_is_finished_although_a_stand_in_is_starting(rehearsal):
@@ -110,9 +186,7 @@ def test_each_site_scores_the_last_models_when_all_scripts_have_ended(rehearsal,
         a.score_last_models(lambda path: float(path.read_text()))
         b.score_last_models(lambda path: 10 * float(path.read_text()))
 
-    steps = story()
-    with pytest.raises(StopIteration):
-        run.play(lambda _: next(steps))
+    play(run, story())
     result = run.conclude(tmp_path / "own", "there is no export")
     assert [site.last_model_scores for site in result.sites] == [(1, 10), (2, 20)]
 
