@@ -63,7 +63,7 @@ class Waits(msgspec.Struct, frozen=True, kw_only=True):
     """The waits of one run for its missing sites."""
 
     sites: tuple[str, ...] = ()  # that have waited
-    seconds: float = 0.0  # in which any of them has reported a wait
+    seconds: float = 0.0  # in which any of them has waited
     early_returns: tuple[str, ...] = ()  # a sentence for each event that came before its time
     has_expired: bool = False  # the run has gone on without a site that it needed
 

@@ -28,7 +28,8 @@ class ShortWaits:
         self._timeline = timeline
         self._standstill = Standstill()
         self._waits = Waits()
-        self._looked_s = 0.0
+        self._counted_s = 0.0  # each earlier moment was counted, or was no wait
+        self._num_steps = 0
 
     @property
     def result(self) -> Waits:
@@ -39,10 +40,7 @@ class ShortWaits:
         """Count the time of a wait, and end one that has lasted. `awaits_return`: the clock may bring a site back."""
         online = [site for site in self._sites if site.is_online]
         waiting = [site for site in online if waits_for_site(site.device.status)]
-        if waiting:
-            names = tuple(site.name for site in self._sites if site in waiting or site.name in self._waits.sites)
-            self._waits = replace(self._waits, sites=names, seconds=self._waits.seconds + now_s - self._looked_s)
-        self._looked_s = now_s
+        self._count(waiting, now_s)
         statuses = [site.device.status if self._sees_its_side(site) else None for site in online]
         if not (self._standstill.has_lasted(statuses, now_s) and self._stage.is_disturbed):
             return
@@ -52,6 +50,15 @@ class ShortWaits:
         elif not awaits_return:
             for site in waiting:
                 _end_wait(site)
+
+    def _count(self, waiting: Sequence[RehearsedSite], now_s: float) -> None:
+        """A wait counts from the last step, because a daemon reports a cut only some seconds later."""
+        num_steps = sum(site.progress.num_steps for site in self._sites)
+        if waiting:
+            names = tuple(site.name for site in self._sites if site in waiting or site.name in self._waits.sites)
+            self._waits = replace(self._waits, sites=names, seconds=self._waits.seconds + now_s - self._counted_s)
+        if waiting or num_steps != self._num_steps or not any(site.is_ready for site in self._sites):
+            self._counted_s, self._num_steps = now_s, num_steps
 
     def _sees_its_side(self, site: RehearsedSite) -> bool:
         """A site that has returned needs some seconds to connect, and the wait for it must not expire meanwhile."""

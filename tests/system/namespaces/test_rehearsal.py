@@ -48,8 +48,7 @@ timeline = [
 """
 
 
-@pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("needs", ["all", "none"])
+@pytest.mark.parametrize("needs", ["all", pytest.param("none", marks=pytest.mark.slow)])
 def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_export(tmp_path, needs):
     skip_without_lab()
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -131,6 +131,19 @@ def test_a_wait_expires_only_if_no_event_brings_the_site_back(rehearsal, timelin
     play(run, story())
 
 
+def test_a_wait_counts_from_the_last_step_and_the_log_shows_its_expiry(rehearsal):
+    run = rehearsal("")
+    site, counter = run.sites[0], waits.ShortWaits(run.sites, run.stage, None)
+    site.device.start()
+    site.device.daemon.takes(1)
+    site.device.daemon.log_path.write_text('{"event": "sites_released"}\n')
+    for now_s, wait in ((1, Wait.NOTHING), (9, Wait.NOTHING), (11, Wait.MISSING_SITES), (30, Wait.NOTHING)):
+        site.device.daemon.wait = wait
+        site.look()
+        counter.update(now_s, awaits_return=True)
+    assert counter.result.cell == "10 s, expired"
+
+
 def test_without_the_run_s_wait_the_others_are_held_at_the_end_of_an_outage_until_its_site_is_ready(rehearsal):
     leave = f'{{ at_epoch = 2, event = {{ name = "leave", who = {LAST} }} }}'
     run = rehearsal(leave + ', { at_epoch = 5, event = { name = "return" } }', "rounds.needs=none")
