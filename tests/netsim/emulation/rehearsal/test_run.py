@@ -9,6 +9,7 @@ from netsim.emulation.rehearsal import hold, waits
 from netsim.emulation.rehearsal import run as module
 from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.progress import ProgressTimeline
 from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import SwarmError
 from peer.script.rehearsal import CUE, TO_SCORE, Cue, StepRecord, rehearsed_loop
@@ -133,7 +134,7 @@ def test_a_wait_expires_only_if_no_event_brings_the_site_back(rehearsal, timelin
 
 def test_a_wait_counts_from_the_last_step_and_the_log_shows_its_expiry(rehearsal):
     run = rehearsal("")
-    site, counter = run.sites[0], waits.ShortWaits(run.sites, run.stage, None)
+    site, counter = run.sites[0], waits.ShortWaits(run.sites, run.stage, ProgressTimeline((), (), ()))
     site.device.start()
     site.device.daemon.takes(1)
     site.device.daemon.log_path.write_text('{"event": "sites_released"}\n')
