@@ -13,7 +13,7 @@ SLEEP_S, SLEEP_ROUNDS = 10.0, 10
 
 
 def longest_pause_s(round_s: float) -> float:
-    """Return the pause after which a site counts as offline. No site waits for it then, and it skips epochs later."""
+    """Return the pause after which a site counts as offline. It skips epochs later, unless the run needs it."""
     return max(SLEEP_S, SLEEP_ROUNDS * round_s)
 
 
@@ -44,10 +44,18 @@ class Lockstep:
 
     def is_ahead(self, linked: Collection[PeerId], now: float) -> bool:
         """Return whether a neighbour that still trains is more than a round behind. The last site is never ahead."""
-        reports = (self._reports[peer] for peer in linked if peer in self._reports)
-        return any(epochs < self._epochs_before and now < at + self._patience_s for epochs, at in reports)
+        return any(now < until for until in self._behind(linked).values())
+
+    def stalled(self, linked: Collection[PeerId], now: float) -> set[PeerId]:
+        """Return the neighbours that are more than a round behind, and that `is_ahead` has given up."""
+        return {peer for peer, until in self._behind(linked).items() if now >= until}
 
     def lacks_exchanges(self, linked: Collection[PeerId], now: float) -> bool:
         """Return whether the exchanges are an epoch behind, and may still come."""
         has_partner = any(peer in self._reports for peer in linked)
         return has_partner and self._owed >= EXCHANGES_PER_EPOCH and now < self._ended_at + self._patience_s
+
+    def _behind(self, linked: Collection[PeerId]) -> dict[PeerId, float]:
+        """Return the neighbours that are more than a round behind, and until when the loop waits for each."""
+        reports = ((peer, self._reports[peer]) for peer in linked if peer in self._reports)
+        return {peer: at + self._patience_s for peer, (epochs, at) in reports if epochs < self._epochs_before}

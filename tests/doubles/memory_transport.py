@@ -31,10 +31,11 @@ PREFIX = "/memory/"
 
 
 class _Pipe:
-    """One direction of a stream. Sent bytes can be read `delay_s` later."""
+    """One direction of a stream. Sent bytes can be read `delay_s` later, or when its connection stalls no more."""
 
-    def __init__(self, delay_s: float) -> None:
+    def __init__(self, delay_s: float, connection: _Connection) -> None:
         self.delay_s = delay_s
+        self.connection = connection
         self.buffer = bytearray()
         self.in_flight: deque[tuple[float, bytes]] = deque()  # (arrival time, bytes); b"" marks the end
         self.num_in_flight = 0  # bytes
@@ -49,7 +50,7 @@ class _Pipe:
 
     def put(self, data: bytes) -> None:
         """Send bytes. b"" ends the stream."""
-        self.in_flight.append((trio.current_time() + self.delay_s, data))
+        self.in_flight.append((max(trio.current_time() + self.delay_s, self.connection.stalls_until), data))
         self.num_in_flight += len(data)
         self.arrive()
 
@@ -172,6 +173,7 @@ class _Connection:
         self.path: Path = path
         self.streams: list[MemoryStream] = []
         self.is_closed = False
+        self.stalls_until = float("-inf")
 
     def remote_of(self, end: MemoryTransport) -> MemoryTransport:
         return self.ends[1] if end is self.ends[0] else self.ends[0]
@@ -288,7 +290,7 @@ class MemoryTransport:
             remote.fault_log.note("too_many_streams", self.peer_id)
             raise NetError("too many streams")
         delay_s = self._network.delay_s(self.name, remote.name)
-        there, back = _Pipe(delay_s), _Pipe(delay_s)
+        there, back = _Pipe(delay_s, connection), _Pipe(delay_s, connection)
         ours = MemoryStream(connection, peer, back, there, self.traffic)
         theirs = MemoryStream(connection, self.peer_id, there, back, remote.traffic)
         connection.streams.append(theirs)  # both ends finish together, so one represents the stream
@@ -401,6 +403,14 @@ class MemoryNetwork:
         self._cut.add(frozenset((one, other)))
         if one in self._running and other in self._running:
             self._running[one]._close(self._running[other].peer_id, "the connection broke")
+
+    def stall(self, one: str, other: str, until: float) -> None:
+        """Cut without a notice: the connection stays, but delivers nothing before `until`. `mend` allows new ones."""
+        self._cut.add(frozenset((one, other)))
+        if one in self._running and other in self._running:
+            connection = self._running[one].connections.get(self._running[other].peer_id)
+            if connection is not None:
+                connection.stalls_until = until
 
     def mend(self, one: str, other: str) -> None:
         """Allow connections between two peers again."""

@@ -15,7 +15,7 @@ import random
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +32,7 @@ from tests.node.script_worlds import BATCH, _cut, _has_one_version, until
 from tests.node.version_worlds import identity_of
 
 EPOCHS, EARLY = 12, 7
+SILENT_S = 15.0  # until the links of a silent cut end
 WAITING = {"rounds__needs": "all"}
 RECIPES = ("hops", "modest", "hops", "a2cid2", "hops", "dfedsam-mgs", "vc-average")
 RESTARTS = ("stop", "kill", "crash", "pause")
@@ -45,6 +46,7 @@ class Fault(NamedTuple):
     epoch: int
     after_s: float = 0.0
     for_s: float = 60.0
+    is_silent: bool = False  # a cut whose connections stay open at first, as on a real network
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,8 @@ def drawn(seed):
     for epoch in sorted(rng.sample(range(EPOCHS), rng.randint(1, 2))):
         sites = tuple(rng.sample(range(len(rows)), rng.randint(1, len(rows) // 2)))
         faults.append(Fault(rng.choice(kinds), sites, epoch, rng.uniform(0, 0.3), rng.choice((0.5, 8.0, 45.0))))
+    if seed % 3 == 0:
+        faults = [fault._replace(is_silent=fault.kind == "cut") for fault in faults]
     settings = {"recipe": RECIPES[seed % len(RECIPES)]}
     if settings["recipe"] == "hops" and len(rows) > 3 and rng.random() < 0.6:
         settings["topology"] = {"name": "hops", "complete_up_to": 3, "group": 2}
@@ -144,7 +148,12 @@ async def happen(fault, sites):
     for site in sites:
         site.was_hit_after_loop |= site.has_loop_ended
     paused = [site.daemon.pauses for site in hit if site.daemon and fault.kind == "pause"]
-    _cut(sites[0].network, sites, hit if fault.kind == "cut" else [], is_cut=True)
+    silent_s = min(SILENT_S, fault.for_s) * fault.is_silent
+    if fault.is_silent:
+        for one, other in product(hit, (site for site in sites if site not in hit)):
+            sites[0].network.stall(one.name, other.name, trio.current_time() + silent_s)
+        await trio.sleep(silent_s)
+    _cut(sites[0].network, sites, hit if fault.kind == "cut" and silent_s < fault.for_s else [], is_cut=True)
     for pauses in paused:
         pauses.set_pause(Pause())
     for site in hit if fault.kind == "crash" else ():
@@ -152,7 +161,7 @@ async def happen(fault, sites):
     for site in hit if fault.kind in ("stop", "kill") else ():
         site.is_off = True
         site.kill(0.0) if fault.kind == "kill" else site.scope.cancel()
-    await trio.sleep(fault.for_s)
+    await trio.sleep(fault.for_s - silent_s)
     _cut(sites[0].network, sites, hit if fault.kind == "cut" else [], is_cut=False)
     for pauses in paused:
         pauses.set_pause(None)

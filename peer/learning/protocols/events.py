@@ -36,7 +36,7 @@ from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.readiness import Readiness
-from peer.learning.shell import wait_for_learners, wait_for_sites
+from peer.learning.shell import SITES_LOOK_S, wait_for_learners, wait_for_sites
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -267,6 +267,7 @@ class EventLearning[E: EventShell](ABC):
         self._time = time
         self._make_transfers = make_transfers
         self._num_exchanges = 0  # at the end of the last round
+        self._report: LoopProgress | None = None  # the newest one
 
     @property
     def counters(self) -> Counter[str]:
@@ -301,6 +302,12 @@ class EventLearning[E: EventShell](ABC):
         finally:
             await self.supervisor.aclose()
 
+    def stalled(self) -> set[PeerId]:
+        """Return the neighbours that lag, and have long reported no progress. A cut looks so until its links end."""
+        if self.exchange is None:
+            return set()
+        return self.exchange.lockstep.stalled(self._node.ready_neighbours(), trio.current_time())
+
     async def forget_exchanges(self) -> None:
         with as_store_errors(self._terms.record):
             await self._node.offload(partial(self._terms.record.unlink, missing_ok=True))
@@ -324,7 +331,7 @@ class EventLearning[E: EventShell](ABC):
             if self.supervisor.run.has_loop_ended:
                 return
             self.supervisor.run.before_round()
-            await wait_for_sites(self.supervisor)
+            await wait_for_sites(self.supervisor, self._repeat_report)
             await self._round(changes)
             await self._keep_in_step()
 
@@ -333,13 +340,22 @@ class EventLearning[E: EventShell](ABC):
         if not (self._terms.has_lockstep and position and position.follows_rows):
             return
         assert self.exchange is not None
-        epochs = position.steps / position.pass_steps
-        self.exchange.lockstep.note_round(epochs, self._time.unit_s, trio.current_time())
-        for peer in self._node.linked_neighbours():
-            self._node.links.send(peer, LoopProgress(epochs))
+        self._report = LoopProgress(position.steps / position.pass_steps)
+        self.exchange.lockstep.note_round(self._report.epochs, self._time.unit_s, trio.current_time())
+        self._send_report()
         while (reason := self._reason_to_wait(self.exchange.lockstep)) is not Wait.NOTHING:
             self.progress.wait_for(reason)
             await trio.sleep(LOOK_S)
+
+    async def _repeat_report(self) -> None:
+        """A cut loses the last reports, so each side would wait for the other one."""
+        await trio.sleep(SITES_LOOK_S)
+        self._send_report()
+
+    def _send_report(self) -> None:
+        if self._report is not None:
+            for peer in self._node.linked_neighbours():
+                self._node.links.send(peer, self._report)
 
     def _reason_to_wait(self, lockstep: Lockstep) -> Wait:
         linked, now = self._node.ready_neighbours(), trio.current_time()

@@ -15,6 +15,7 @@ from peer.core.messages import PeerId
 from peer.core.run.needs import Need, Needs, Presence, SiteNeeds, SitePause
 from peer.core.versions.runs import needs_run, run_of
 from peer.core.versions.survey import Survey
+from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.rounds import RoundLearning
@@ -175,6 +176,8 @@ class SiteWait:
         silent, late = exchange.core.overdue(trio.current_time()) if exchange else ((), ())
         if isinstance(self._learning, ModestLearning):
             silent = self._learning.unanswered(node.needed)
+        elif isinstance(self._learning, EventLearning):
+            late = self._learning.stalled()
         is_held = exchange is None or exchange.core.is_held or self.is_rejoining or supervisor.run.has_loop_ended
         return Presence(
             round=self._learning.round if exchange else self._learning.round + 1,

@@ -14,7 +14,7 @@ from peer.versions.completion import OFFLINE_WAIT_S
 from peer.versions.until_done import judgement
 from tests.node import waiting_worlds, worlds
 from tests.node.script_worlds import until
-from tests.node.waiting_worlds import EARLY, EPOCHS, WITH_WAITS, Fault, check_steps, plan_of
+from tests.node.waiting_worlds import EARLY, EPOCHS, SILENT_S, WITH_WAITS, Fault, check_steps, happen, plan_of
 from tests.wording import mentions
 
 TWO, THREE = (20, 20), (40, 40, 20)
@@ -43,6 +43,20 @@ def test_worlds_with_waits(seed):
 
 def test_two_cuts_change_no_bit():
     worlds.played(plan_of(1, TWO, [Fault("cut", (1,), 2, 0.11, 20.0), Fault("cut", (0,), 6, 0.02, 3.0)]), WITH_WAITS)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("recipe", ["sgp", "a2cid2", "modest", "hops"])
+def test_no_loop_runs_ahead_before_the_links_of_a_cut_end(recipe):
+    async def during(sites):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(happen, Fault("cut", (0, 1), 2, for_s=SILENT_S + 2, is_silent=True), sites)
+            await until(lambda: any(site.epoch >= 2 for site in sites), sites)
+            await trio.sleep(SILENT_S + 1)
+            assert max(site.epoch for site in sites) <= 5
+
+    sites, _ = played(plan_of(1, (60,) * 4, [], recipe=recipe, method__local_steps=6), during)
+    assert not any(check_steps(site, was_restarted=False) for site in sites)
 
 
 @pytest.mark.slow
