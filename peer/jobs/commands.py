@@ -36,7 +36,7 @@ log = structlog.get_logger()
 class JobCommands:
     """The commands of a site in the swarm `swarm_id`. `exclusive(work)` runs between two steps of the service.
 
-    `missing(job, view)` returns the sites for which a job waits.
+    `missing(job, view)` returns the sites that a job waits for.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Collects what the report and the export of a job say about it."""
+"""Collects the facts of a job for its report and its export."""
 
 import hashlib
 from pathlib import Path

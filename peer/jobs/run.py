@@ -94,7 +94,7 @@ class JobRun:
                 self._daemon.state.outdate_admission()
 
     def missing_sites(self) -> set[PeerId]:
-        """Return the sites for which the job's script waits."""
+        """Return the sites that the job's script waits for."""
         return self._daemon.versions.missing_sites() if self._daemon else set()
 
     def give_up(self, sites: Set[PeerId], min_sites: int) -> Set[PeerId]:

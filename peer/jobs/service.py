@@ -97,7 +97,7 @@ class JobService:
         )
 
     def _missing(self, job: QueuedJob, view: QueueView) -> set[PeerId]:
-        """Return the sites for which a job waits that has begun here."""
+        """Return the missing sites of a job that has begun here."""
         if self._book.jobs[job.id].record.row.started_s is None:
             return set()
         is_running = self._run is not None and self._run.job.id == job.id

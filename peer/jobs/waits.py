@@ -1,4 +1,4 @@
-"""The words by which all members learn what a running job waits for at a site. It does no I/O.
+"""Describes a running job's wait at one site, for all members. It does no I/O.
 
 Each `Wait` appears with its detail, unless one of the two tables names it.
 """

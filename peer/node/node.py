@@ -211,7 +211,7 @@ class Node:
             self.flush()
 
     def learners(self) -> list[PeerId]:
-        """Return the members of the graph: those that train, and those for which the open round waits."""
+        """Return the members of the graph: those that train, and those that the open round waits for."""
         learners = self.membership.learners()
         return sorted({*learners, *self.kept, self.membership.own_id}) if self.kept else learners
 

@@ -42,7 +42,7 @@ class LocalRun(NamedTuple):
     obstacle: RunEnd | None = None  # waiting does not remove it
     has_versions: bool = True
     awaits_start: bool = False  # too few members have been online for the first round
-    missing_sites: str = ""  # for which its loop waits
+    missing_sites: str = ""  # the sites that its loop waits for
     is_idle: bool = False  # it has no local steps to do
     version: RunEnd | None = None  # the judgement of the version with which its training has ended
     is_script_running: bool = False  # without a version, its process may never end

@@ -27,7 +27,7 @@ SCRIPT_MOMENTUM = "method.script_momentum"
 
 
 class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What each site of a job and its submitter know, also without having run it."""
+    """The facts that each site of a job and its submitter know, also without having run it."""
 
     name: str
     id: str  # hex

@@ -273,7 +273,7 @@ class VersionService:
         return self._position.wait
 
     def missing_sites(self) -> set[PeerId]:
-        """Return the sites for which the local script waits."""
+        """Return the sites that the local script waits for."""
         return self._position.missing()
 
     async def finish(self, *, without_offline: bool = False) -> VersionStatus:

@@ -1,4 +1,4 @@
-"""Shows what a job leaves out, and warns of each such file or module that its code names.
+"""Lists the files that a job leaves out, and warns of each such file or module that its code names.
 
 The search guesses from imports and quoted names, so it never changes which files travel.
 """

@@ -101,7 +101,7 @@ def _lines_by_folder(code: Code, changes: dict[str, str]) -> Iterator[str]:
 
 
 def package_lines(job: Job, code: Code) -> Iterator[tuple[str, str]]:
-    """Yield the packages for which a site waits."""
+    """Yield the packages that a site waits for."""
     if job.is_script:
         yield "packages", listed([f"{one.name}{one.specifier}" for one in requirements_of(job, code)], 12)
 

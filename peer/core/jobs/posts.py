@@ -114,4 +114,4 @@ class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     metrics: Annotated[bytes, msgspec.Meta(max_length=32)] = b""  # the digest of its `JobMetrics`, after a solo run
     num_metrics: Count = 0  # the sites whose `JobMetrics` this member has, or no longer wants
     is_poor: bool = False  # the version that it has trained alone is no success
-    given_up: FewMarks = frozenset()  # the sites for which this one has ended the job's wait
+    given_up: FewMarks = frozenset()  # the missing sites that this one has stopped waiting for

@@ -52,7 +52,7 @@ class QueuedJob:
         return self.posts.get(peer, JobPost())
 
     def given_up_by(self, deciders: Iterable[PeerId]) -> set[PeerId]:
-        """Return the sites for which these have ended the wait."""
+        """Return the missing sites that these have stopped waiting for."""
         marks = {mark for site in deciders for mark in self.post_of(site).given_up}
         return {site for site in self.sites if marks_of([site]) <= marks} if marks else set()
 
@@ -181,7 +181,7 @@ class QueueView:
         return replace(post, stage=stage, outcome=outcome)
 
     def ready_jobs(self) -> list[QueuedJob]:
-        """Return the open jobs for which this site is ready, oldest first."""
+        """Return the open jobs that this site is ready for, oldest first."""
         ready = (job for job in self.jobs if self.own not in self.gone and job.post_of(self.own).stage == "ready")
         return [job for job in ready if self.own in (*job.sites, *job.solo) and self.is_open_for(job, self.own)]
 

@@ -75,7 +75,7 @@ class Run:
         return situation._replace(facts=facts, awaited=wait.sites, limit_s=wait.limit_s)
 
     def _without_skips(self, directions: Directions, loops: Loops) -> Directions:
-        """Return the directions of a site for which the run waits. After a crash, it passes the steps that it has sent.
+        """Return the directions of a site that the run waits for. After a crash, it passes the steps that it has sent.
 
         Without common rounds, only its own post shows these. In lockstep, its steps were lost with its model.
         """

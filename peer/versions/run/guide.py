@@ -69,7 +69,7 @@ class ScriptGuide:
             position if position and position.attempt == attempt else None,
         )
         self.learning, self.swarm, self.wait = learning, swarm, wait
-        self.lost: Set[PeerId] = frozenset()  # for which the last lines wait
+        self.lost: Set[PeerId] = frozenset()  # the sites that the last lines wait for
         self._board, self._node, self._script = board, node, script
 
     def directions(self) -> Directions:

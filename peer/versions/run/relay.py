@@ -69,7 +69,7 @@ class PositionRelay:
             await self._rejoining.answer()
 
     def missing(self) -> set[PeerId]:
-        """Return the sites for which the loop or its last lines wait."""
+        """Return the sites that the loop or its last lines wait for."""
         needed = self.wait.need().missing if self.wait else ()
         return set(needed or (self._guide.lost if self._guide else ()))
 

@@ -48,7 +48,7 @@ class SiteWait:
 
     @property
     def released(self) -> set[PeerId]:
-        """The sites for which this run waits no more."""
+        """The sites that this run no longer waits for."""
         named = {peer for peer in self._board.survey().posts if mark_of(peer) in self._needs.post.released}
         return named | self._needs.given_up
 
