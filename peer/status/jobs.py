@@ -87,6 +87,11 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         return self.state not in ("waiting", "training")
 
     @property
+    def is_held_up(self) -> bool:
+        """Whether it has begun at this device, and now waits, as for a missing site."""
+        return self.started_s is not None and not self.has_ended and bool(self.detail)
+
+    @property
     def state_line(self) -> str:
         """The state with its cause."""
         is_clause = self.detail.startswith(("for ", "by "))
@@ -147,7 +152,7 @@ class SiteList(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def queue_line(jobs: Sequence[JobRow]) -> str:
-    """Describe the jobs in a status: those that train, and the number of those that wait."""
+    """Describe the jobs in a status: those that train, the number of those that wait, and what holds one up here."""
     if not jobs:
         return "there are no jobs"
     here = [job.name for job in jobs if job.trains_here]
@@ -159,7 +164,8 @@ def queue_line(jobs: Sequence[JobRow]) -> str:
         f"other sites run job {listed(elsewhere)}" if elsewhere else "",
         f"{'at least ' * is_cut}{num_waiting} job{' waits' if num_waiting == 1 else 's wait'}" if num_waiting else "",
     ]
-    return ", and ".join(filter(None, parts)) or "all jobs have ended"
+    held_up = [f"job {job.name} is {job.state_line}" for job in jobs if job.is_held_up]
+    return "; ".join([", and ".join(filter(None, parts)) or "all jobs have ended", *held_up[:1]])
 
 
 def differing_arguments(jobs: Sequence[JobRow]) -> list[str]:

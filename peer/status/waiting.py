@@ -70,7 +70,7 @@ SENTENCES = {
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
     Wait.VERSION_TO_MEASURE: "a new version, because this site only measures",
-    Wait.JOB: "the next approved job",
+    Wait.JOB: "a job that can run",
 }
 """The words after "waits for". The detail replaces `{}`."""
 

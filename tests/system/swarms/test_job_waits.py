@@ -5,6 +5,7 @@ import trio
 
 from peer.control import calls
 from peer.errors import ConfigError
+from peer.status.jobs import queue_line
 from peer.status.waiting import Wait
 from peer.train.client.liveness import FACTOR
 from tests.jobs.sites import EPOCH_S, LOADING_S, SECRET, sites_in, until
@@ -87,6 +88,7 @@ async def without_west(world, epochs):
     await west.kill()
     await until(lambda: f"for {west.name} (" in north.row(job).detail, world, job)
     assert mentions(north.row(job).detail, "so far for less than a minute; `murmuration continue`")
+    assert mentions(queue_line(north.daemon.workload.rows()), f"job long is … {west.name} ( … `murmuration continue`")
     return job
 
 
