@@ -35,6 +35,18 @@ def momentum_at(site: Weighting, features: Features) -> float:
     return min(momentum, site.max_momentum) if features.limits_momentum else momentum
 
 
+def last_mean(st: Store, ctx: Ctx) -> Tensor | None:
+    """Return y⁻ [B, D] for the round of `ctx`, or None if that round has no momentum."""
+    follows = NEXT_ROUND in st and bool(((st[NEXT_ROUND] == ctx.t) & (ctx.t > 0)).all())
+    return st[LAST_MEAN] if follows and LAST_MEAN in st else None
+
+
+def follow_mean(st: Store, last_BD: Tensor, ctx: Ctx) -> None:
+    """Give the round of `ctx` the momentum of another member, whose `last_mean` is `last_BD`."""
+    st.resting(LAST_MEAN).copy_(last_BD)
+    st[NEXT_ROUND] = ctx.t.clone()
+
+
 class Momentum(Stage):
     """Acts only at sites that share one mean with all others, because it amplifies the differences between members."""
 

@@ -68,7 +68,7 @@ from peer.train.client.requests import (
     TrainFrom,
 )
 from peer.train.client.settings import TrainConfig
-from peer.train.client.version_requests import AdmitModel, EvaluateModel, MeasureVersion, WriteModel
+from peer.train.client.version_requests import AdmitModel, EvaluateModel, MeasureVersion, WriteModel, WriteRoundStart
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.local_task import read_hashed
 from peer.train.models.layout import (
@@ -99,7 +99,16 @@ from peer.train.trainer.setup import (
     tune_process,
 )
 
-ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, MeasureVersion, BeginSteps, ContinueSteps)
+ONLY_READING = (
+    CheckSnapshot,
+    AdmitModel,
+    WriteModel,
+    WriteRoundStart,
+    EvaluateModel,
+    MeasureVersion,
+    BeginSteps,
+    ContinueSteps,
+)
 """The requests that leave the store unchanged."""
 
 NewPart = Callable[[Trainer], Part]

@@ -54,6 +54,7 @@ class Plan(script_worlds.Plan):
     early: tuple[int, ...] = ()  # these sites leave their loops in the epoch `EARLY`
     checkpoint_every_s: float = 0.0
     recipe: str = "hops"
+    optimizer: type[torch.optim.Optimizer] = torch.optim.Adam
 
 
 def plan_of(seed, rows, faults, *, recipe="hops", early=(), checkpoint_every_s=0.0, **settings):
@@ -113,7 +114,7 @@ class Site(script_worlds.Site):
         inputs = torch.randn(max(1, self.epoch_steps), BATCH, 4, generator=random_numbers) + self.index
         model = torch.nn.Linear(4, 1, bias=False)
         torch.nn.init.zeros_(model.weight)
-        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+        optimizer = self.plan.optimizer(model.parameters(), lr=0.01)
         stated = {"batch_size": BATCH, "epoch_steps": self.epoch_steps} if self.epoch_steps else {}
 
         def loss_of(model, batch=0):

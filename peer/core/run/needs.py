@@ -49,7 +49,7 @@ class LastMix(msgspec.Struct, frozen=True, array_like=True):
     own_round: Annotated[Count, Source.PUBLIC] = 0  # of its checkpoint
     answered_at: Annotated[Count, Source.PUBLIC] = 0  # the newest `asked_at` of all members
     round: Annotated[Count, Source.PUBLIC] = 0  # that was open at that time
-    model: Annotated[Digest | None, Source.MODEL] = None  # at the start of that round
+    files: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=2), Source.MODEL] = ()  # as in `RoundStart`
 
 
 @dataclass(frozen=True, kw_only=True)

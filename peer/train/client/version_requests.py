@@ -105,6 +105,24 @@ class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
     round: int
 
 
+class RoundStart(msgspec.Struct, frozen=True):
+    """The model from which a round's local steps begin, and then the last mean if the round has momentum."""
+
+    files: tuple[OutgoingFile, ...]
+
+
+class WriteRoundStart(TrainerRequest[RoundStart], frozen=True, tag=True):
+    """Write the start of the open round."""
+
+
+class TakeRoundStart(TrainerRequest[Mixed], frozen=True, tag=True):
+    """Go on to the later `round` with the admitted files of a `RoundStart`, and write a checkpoint."""
+
+    round: int
+    iterate: Path
+    mean: Path | None = None
+
+
 class TakeStart(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Replace a script's random first weights with those in `path`, a file of `WriteModel`."""
 

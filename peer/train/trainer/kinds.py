@@ -14,6 +14,7 @@ from peer.train.trainer.learner import Learner, round_format
 from peer.train.trainer.local_steps import OwnSteps
 from peer.train.trainer.merges.figures import VersionFigures
 from peer.train.trainer.merges.masking import MaskedFiles
+from peer.train.trainer.merges.round_start import RoundStarts
 from peer.train.trainer.merges.versions import VersionFiles
 from peer.train.trainer.part import LocalSteps, Part
 from peer.train.trainer.parts.data import DataRequests
@@ -40,7 +41,7 @@ class Kind(NamedTuple):
     parts: tuple[Callable[[Trainer], Part], ...]
 
 
-_COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles, HalfPrecisionWatch)
+_COMMON = (DataRequests, VersionFiles, RoundStarts, VersionFigures, MaskedFiles, HalfPrecisionWatch)
 ROUNDS = Kind(round_format, _COMMON)
 STREAM = Kind(stream_format, (*_COMMON, StreamRequests))
 CHANGES = Kind(ChangeFormat, (*_COMMON, ChangeWriter, PieceCheck))

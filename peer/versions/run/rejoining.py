@@ -20,7 +20,7 @@ from peer.status.failures import DOWNLOADS
 from peer.status.waiting import Wait
 from peer.store.content_index import LAST_MIX_MODEL
 from peer.train.client.requests import TrainerOpened
-from peer.train.client.version_requests import AdmitModel, RestoreModel, WriteModel
+from peer.train.client.version_requests import AdmitModel, TakeRoundStart, WriteRoundStart
 from peer.versions.files import VersionFiles
 from peer.versions.posts import LAST_MIX, PostBoard
 from peer.versions.run.waiting import SiteWait
@@ -64,7 +64,7 @@ class Rejoining:
         core = exchange.core
         saved_round = core.schedule.round_of(self._supervisor.progress.trainer_round)
         answers = await self._answers(saved_round)
-        rounds = {peer: one.round for peer, one in answers.items() if one.model and peer in core.neighbours}
+        rounds = {peer: one.round for peer, one in answers.items() if one.files and peer in core.neighbours}
         if (source := source_of_last_mix(rounds, saved_round, core.round)) is not None:
             await self._take(exchange, source, answers[source])
 
@@ -82,12 +82,12 @@ class Rejoining:
         return {}
 
     async def _take(self, exchange: RoundExchange, source: PeerId, answer: LastMix) -> None:
-        assert answer.model is not None
-        supervisor = self._supervisor
+        supervisor, max_bytes = self._supervisor, exchange.core.config.max_model_bytes
         supervisor.progress.wait_for(Wait.NEWEST_MODEL)
-        stored = await self._files.fetch(answer.model, [source], LAST_MIX_MODEL, exchange.core.config.max_model_bytes)
-        if not (await supervisor.call(AdmitModel(stored.path))).reason:
-            mixed = await supervisor.call(RestoreModel(stored.path, answer.round))
+        paths = [(await self._files.fetch(one, [source], LAST_MIX_MODEL, max_bytes)).path for one in answer.files]
+        verdicts = [await supervisor.call(AdmitModel(path)) for path in paths]
+        if not any(one.reason for one in verdicts):
+            mixed = await supervisor.call(TakeRoundStart(answer.round, *paths))
             supervisor.note_saved(mixed.saved)
             supervisor.progress.note_mixed(mixed)
             exchange.continue_at(mixed)
@@ -100,25 +100,26 @@ class Rejoining:
         questions = [one for peer, one in self._posts().items() if one.asked_at and peer in sites]
         asked_at = max((one.asked_at for one in questions), default=0)
         if asked_at > self._post.answered_at and exchange is not None:
-            round, model = await self._supervisor.call(partial(self._last_mix, exchange, questions))
-            self._post = replace(self._post, answered_at=asked_at, round=round, model=model)
+            round, files = await self._supervisor.call(partial(self._last_mix, exchange, questions))
+            self._post = replace(self._post, answered_at=asked_at, round=round, files=files)
         elif not questions:
-            self._post = replace(self._post, model=None)
+            self._post = replace(self._post, files=())
         if self._post != (self._board.own.last_mix or LastMix()):
             await self._publish()
             if not self._wait.is_rejoining:
-                await self._files.release(LAST_MIX_MODEL, keep=list(filter(None, [self._post.model])))
+                await self._files.release(LAST_MIX_MODEL, keep=self._post.files)
 
-    async def _last_mix(self, exchange: RoundExchange, questions: list[LastMix]) -> tuple[int, bytes | None]:
+    async def _last_mix(self, exchange: RoundExchange, questions: list[LastMix]) -> tuple[int, tuple[bytes, ...]]:
         """Run this in one turn of the trainer, so that no mix comes in between."""
         progress = self._supervisor.progress
         assert progress.opened is not None
         round = exchange.core.schedule.round_of(progress.trainer_round)
         if all(round <= one.own_round for one in questions) or not self._board.policy.allows(Source.LOCAL_MODEL):
-            return round, None
-        written = await self._supervisor.executor.do(WriteModel())
-        stored = await self._files.add_model(written, LAST_MIX_MODEL, round, progress.opened.space, LAST_MIX_MODEL)
-        return round, stored.digest
+            return round, ()
+        start = await self._supervisor.executor.do(WriteRoundStart())
+        add = partial(self._files.add_model, name=LAST_MIX_MODEL, round=round, space=progress.opened.space)
+        stored = [await add(written, pin=LAST_MIX_MODEL) for written in start.files]
+        return round, tuple(one.digest for one in stored)
 
     def _posts(self) -> dict[PeerId, LastMix]:
         posts = self._board.survey().posts

@@ -1,9 +1,11 @@
 """Scripts that wait for the sites of their run, in the worlds of `waiting_worlds.py`."""
 
 import time
+from dataclasses import replace
 from functools import partial
 
 import pytest
+import torch
 import trio
 from structlog.testing import capture_logs
 
@@ -71,6 +73,14 @@ def test_a_site_with_an_old_checkpoint_takes_the_last_mix_and_does_the_open_roun
     with capture_logs() as logs:
         worlds.played(plan_of(1, TWO, [Fault(kind, (1,), 6, 0.1, 5.0)], checkpoint_every_s=3600.0), WITH_WAITS)
     assert [line["event"] for line in logs].count("round_rejoined") == 1
+
+
+def test_a_kill_changes_no_bit_if_the_optimizer_has_no_state():
+    settings = {"method__round_momentum": 0.5, "method__edition": 2, "method__local_epochs": 1}
+    calm = replace(plan_of(1, TWO, [], checkpoint_every_s=3600.0, **settings), optimizer=torch.optim.SGD)
+    _, undisturbed = played(calm)
+    _, status = played(replace(calm, faults=[Fault("kill", (1,), 6, 0.1, 5.0)]))
+    assert status.current.hash == undisturbed.current.hash
 
 
 @pytest.mark.quick_cases(1)
