@@ -2,7 +2,7 @@
 
 The run has waited for this site, so the model has all its steps before that round. Only its checkpoint is older.
 
-    the trainer has started ─▶ it posts a question ─▶ each needed site posts its round, and that round's first model
+    the trainer has started ─▶ it posts a question ─▶ each needed site posts its round, and that round's start
 """
 
 from functools import partial
