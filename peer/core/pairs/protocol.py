@@ -128,6 +128,10 @@ class PostponedExchanges:
     def drop(self, peer: PeerId) -> None:
         self._peers = deque(other for other in self._peers if other != peer)
 
+    def drop_repeats(self) -> None:
+        """Keep one exchange for each peer."""
+        self._peers = deque(dict.fromkeys(self._peers))
+
     def take(self, now: float, is_free: Callable[[PeerId], bool]) -> PeerId | None:
         """Remove and return the first free peer, or None if there is none or the pause is running."""
         if self._pause_ends is not None and now < self._pause_ends:
@@ -285,7 +289,11 @@ class PairCore(QueuedCore[PairEvent]):
         self._send(sender, Busy(propose.nonce))
 
     def link_up(self, peer: PeerId, now: float) -> None:
-        """Repeat the open Commit or Query to `peer` at once."""
+        """Repeat the open Commit or Query to `peer` at once.
+
+        A busy device has queued only its other partners meanwhile, and that backlog would prolong a cut.
+        """
+        self._postponed.drop_repeats()
         for one in (self._unconfirmed.get(peer), self._answers.get(peer)):
             if one is not None and one.stage is not PairState.FREEZING:
                 one.attempts = 0

@@ -404,6 +404,18 @@ def test_no_more_are_remembered_than_can_be_made_up_for() -> None:
     assert len(waiting) == MAX_OWED
 
 
+def test_the_backlog_of_a_cut_does_not_delay_a_peer_that_returns():
+    a = core(A)
+    nonce = proposed(a)
+    for _ in range(MAX_OWED):
+        a.meet(B, 0.0)
+    a.link_up(C, 0.0)
+    a.meet(C, 0.0)
+    a.abandon(ExchangeId(A, nonce), 0.0)
+    a.abandon(ExchangeId(A, nonce + 1), 0.0)
+    assert [event.peer for event in events(a) if isinstance(event, FreezeVectors)] == [B, C]
+
+
 def test_a_proposal_that_is_withdrawn_during_the_fetch_is_not_accepted():
     b = core(B)
     assert b.wants(Propose(1, b"x"), A)
