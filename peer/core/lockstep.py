@@ -46,9 +46,9 @@ class Lockstep:
         """Return whether a neighbour that still trains is more than a round behind. The last site is never ahead."""
         return any(now < until for until in self._behind(linked).values())
 
-    def stalled(self, linked: Collection[PeerId], now: float) -> set[PeerId]:
+    def stalled(self, linked: Collection[PeerId], now: float) -> list[PeerId]:
         """Return the neighbours that are more than a round behind, and that `is_ahead` has given up."""
-        return {peer for peer, until in self._behind(linked).items() if now >= until}
+        return [peer for peer, until in self._behind(linked).items() if now >= until]
 
     def lacks_exchanges(self, linked: Collection[PeerId], now: float) -> bool:
         """Return whether the exchanges are an epoch behind, and may still come."""

@@ -302,10 +302,10 @@ class EventLearning[E: EventShell](ABC):
         finally:
             await self.supervisor.aclose()
 
-    def stalled(self) -> set[PeerId]:
+    def stalled(self) -> list[PeerId]:
         """Return the neighbours that lag, and have long reported no progress. A cut looks so until its links end."""
         if self.exchange is None:
-            return set()
+            return []
         return self.exchange.lockstep.stalled(self._node.ready_neighbours(), trio.current_time())
 
     async def forget_exchanges(self) -> None:
