@@ -45,6 +45,7 @@ from peer.control.handlers import (
     state_routes,
     training_routes,
     version_routes,
+    wait_routes,
 )
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
@@ -357,7 +358,7 @@ def owner_routes(daemon: Daemon) -> list[Route]:
     return [
         *training_routes(daemon.pauses, daemon.current.save),
         *of_swarm,
-        *(daemon.workload.routes() if daemon.workload else ()),
+        *(daemon.workload.routes() if daemon.workload else wait_routes(daemon.versions)),
         *version_routes(daemon.versions),
         *state_routes(daemon.state, daemon.members),
         *content_routes(daemon.content, daemon.store),

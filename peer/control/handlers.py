@@ -261,13 +261,20 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
     return routes
 
 
-def version_routes(versions: VersionService) -> Routes:
-    """Return the routes for the founders' orders about versions, and for the end of a wait."""
+def wait_routes(versions: VersionService) -> Routes:
+    """Return the route that ends the wait of a script's run. A swarm that runs jobs has its own."""
     routes = Routes()
 
     @routes.handle(calls.CONTINUE)
     async def end_wait(_: Empty) -> calls.WaitEnded:
         return calls.WaitEnded(sites=await versions.end_wait())
+
+    return routes
+
+
+def version_routes(versions: VersionService) -> Routes:
+    """Return the routes for the founders' orders about versions."""
+    routes = Routes()
 
     @routes.handle(calls.FINISH)
     async def finish(request: calls.FinishRequest) -> VersionStatus:
