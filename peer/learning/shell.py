@@ -58,14 +58,18 @@ class LearningLoop(Protocol):
         """Before `run`, discard saved models and open exchanges, because a version has replaced the trainer's model."""
 
 
-async def wait_for_sites(supervisor: TrainerSupervisor, changed: Callable[[], Awaitable[None]] | None = None) -> None:
+async def next_look() -> None:
+    await trio.sleep(SITES_LOOK_S)
+
+
+async def wait_for_sites(supervisor: TrainerSupervisor, changed: Callable[[], Awaitable[None]] = next_look) -> None:
     """Return when the phase of the run lets the next round start. `changed()` returns when it may be another one."""
     while True:
         row, waiting = supervisor.run.look()
         if row.start is not Start.LATER:
             return
         supervisor.progress.wait_for(waiting.reason, waiting.detail)
-        await (trio.sleep(SITES_LOOK_S) if changed is None else changed())
+        await changed()
 
 
 async def wait_for_learners(node: Node, sites: Sites, number: int, supervisor: TrainerSupervisor) -> None:

@@ -36,7 +36,7 @@ from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.readiness import Readiness
-from peer.learning.shell import SITES_LOOK_S, wait_for_learners, wait_for_sites
+from peer.learning.shell import next_look, wait_for_learners, wait_for_sites
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -349,7 +349,7 @@ class EventLearning[E: EventShell](ABC):
 
     async def _repeat_report(self) -> None:
         """A cut loses the last reports, so each side would wait for the other one."""
-        await trio.sleep(SITES_LOOK_S)
+        await next_look()
         self._send_report()
 
     def _send_report(self) -> None:
