@@ -59,6 +59,7 @@ class LearningLoop(Protocol):
 
 
 async def next_look() -> None:
+    """Return when the next check of the sites is due."""
     await trio.sleep(SITES_LOOK_S)
 
 
