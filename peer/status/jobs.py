@@ -11,6 +11,7 @@ from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
 from peer.status.metrics import MetricsTable
 from peer.status.versions import VersionRow
+from peer.status.waiting import ENDS_WAIT
 
 MAX_ROWS = 30  # in the status
 
@@ -87,9 +88,9 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         return self.state not in ("waiting", "training")
 
     @property
-    def is_held_up(self) -> bool:
-        """Whether it has begun at this device, and now waits, as for a missing site."""
-        return self.started_s is not None and not self.has_ended and bool(self.detail)
+    def lacks_sites(self) -> bool:
+        """Whether it has begun at this device, and now waits for a missing site."""
+        return self.started_s is not None and not self.has_ended and ENDS_WAIT in self.detail
 
     @property
     def state_line(self) -> str:
@@ -152,7 +153,7 @@ class SiteList(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def queue_line(jobs: Sequence[JobRow]) -> str:
-    """Describe the jobs in a status: those that train, the number of those that wait, and what holds one up here."""
+    """Describe the jobs in a status: those that train, the number of those that wait, and a wait for missing sites."""
     if not jobs:
         return "there are no jobs"
     here = [job.name for job in jobs if job.trains_here]
@@ -164,7 +165,7 @@ def queue_line(jobs: Sequence[JobRow]) -> str:
         f"other sites run job {listed(elsewhere)}" if elsewhere else "",
         f"{'at least ' * is_cut}{num_waiting} job{' waits' if num_waiting == 1 else 's wait'}" if num_waiting else "",
     ]
-    held_up = [f"job {job.name} is {job.state_line}" for job in jobs if job.is_held_up]
+    held_up = [f"job {job.name} is {job.state_line}" for job in jobs if job.lacks_sites]
     return "; ".join([", and ".join(filter(None, parts)) or "all jobs have ended", *held_up[:1]])
 
 

@@ -29,6 +29,7 @@ class ProcessFamily:
     """The processes that get `variables`. It first ends the earlier families of `folder`. Raises `OSError`."""
 
     def __init__(self, folder: Path) -> None:
+        folder.parent.mkdir(parents=True, exist_ok=True)
         end_families([folder])
         self._mark = _prefix_of(folder) + secrets.token_hex(8)
         self.variables = {VARIABLE: self._mark, "SPT_NOENV": "1"}  # otherwise setproctitle overwrites the environment
