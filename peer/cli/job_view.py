@@ -13,7 +13,7 @@ from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.jobs.comparison import Comparison
 from peer.quoting import escape_unprintable
-from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
+from peer.status.jobs import FILES_HEAD, LIST_HEAD, FailureRow, JobRow, JobSiteRow, differing_arguments
 
 if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
@@ -29,11 +29,11 @@ def show_lines(lines: Iterator[tuple[str, str]]) -> None:
             click.echo(escape_unprintable(f"{label:<{LABEL_WIDTH}}{value}"))
 
 
-def show_list(rows: Sequence[JobRow]) -> None:
+def show_list(rows: Sequence[JobRow], differing_files: Sequence[str]) -> None:
     """Print a table of jobs, and below it what needs words."""
-    cells = [("job", "state", "score", "time", "program", "arguments that differ")]
-    for row, arguments in zip(rows, differing_arguments(rows), strict=True):
-        cells.append((row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments))
+    cells = [(*LIST_HEAD, FILES_HEAD if any(differing_files) else "")]
+    for row, arguments, files in zip(rows, differing_arguments(rows), differing_files, strict=True):
+        cells.append((row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments, files))
     _show_table(cells)
     if any(row.metrics.has_further for row in rows):
         compared = Comparison(rows)

@@ -11,9 +11,7 @@ from peer.core.jobs.posts import JobPost
 from peer.jobs.job import Job
 from peer.jobs.records import JobFolders, JobRecord, KnownJob
 from peer.net.transport import Offload
-from peer.status.jobs import JobRow
-
-ID_DIGITS = 6  # they distinguish jobs of one name
+from peer.status.jobs import ID_DIGITS, JobRow
 
 Change = Callable[[JobRecord], JobRecord]
 

@@ -48,11 +48,19 @@ OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RES
 KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 
-def write_settings(folder: Path, job: Job, own: PeerId, site: PeerFile, *, is_approved: bool) -> None:
-    """Write the job's `peer.toml`. Only the site's settings go into it."""
+def write_settings(
+    folder: Path, job: Job, own: PeerId, site: PeerFile, *, is_approved: bool, has_trained: bool
+) -> None:
+    """Write the job's `peer.toml`. Only the site's settings go into it.
+
+    An external site measures all its rows, unless it `has_trained` in another job.
+    """
     task = job.swarm.task
     code = code_of_task(task) if is_approved else None
     root = Path(os.path.relpath(site.swarm.file.parent, folder))
+    data = site.data if reads_local_data(task) else replace(site.data, path=None, test=None)
+    if own in job.external and not has_trained:
+        data = replace(data, test=data.test or data.path)
     peer = PeerFile(
         identity=replace(site.identity, key=Path(os.path.relpath(site.identity.key, folder))),
         net=NetSettings(listen=(), **{name: getattr(site.net, name) for name in OF_LINKS}),
@@ -65,7 +73,7 @@ def write_settings(folder: Path, job: Job, own: PeerId, site: PeerFile, *, is_ap
             measure_only=site.train.measure_only or job.mode == "measure" or own in job.external,
         ),
         when=site.when,
-        data=site.data if reads_local_data(task) else replace(site.data, path=None, test=None),
+        data=data,
         flower=_app_of(site) if has_flower_app(job.swarm) else FlowerSettings(),
         jobs=JobSettings(site=root),
         attack=site.attack,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from peer.evaluation.metrics import format_metric
 from peer.jobs.comparison import Comparison, side_by_side
 from peer.status.history import Point, finite
-from peer.status.jobs import JobRow, differing_arguments
+from peer.status.jobs import FILES_HEAD, LIST_HEAD, JobRow, differing_arguments
 from peer.versions.report.charts import XY, Score, SvgChart, score_rows, span
 from peer.versions.report.html import document, table
 from peer.versions.report.metrics import metrics_notes
@@ -25,6 +25,7 @@ class ComparedJob(NamedTuple):
     row: JobRow
     time: str
     points: Sequence[Point] = ()
+    files: str = ""  # those that differ from the other jobs'
 
     @property
     def curve(self) -> list[XY]:
@@ -104,9 +105,12 @@ def _score(row: JobRow, colour: str) -> Score:
 
 
 def _table(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    has_files = any(job.files for job in jobs)
+    head = [*LIST_HEAD, *[FILES_HEAD] * has_files]
     rows = []
     for job, arguments in zip(jobs, differing_arguments([job.row for job in jobs]), strict=True):
         row = job.row
         texts = map(escape, (row.state_line, row.figure or UNKNOWN, job.time, row.program))
-        rows.append([_key(row, colours) + escape(row.name), *texts, arguments and f"<code>{escape(arguments)}</code>"])
-    return table(("job", "state", "score", "time", "program", "arguments that differ"), rows, (2, 3))
+        differences = (one and f"<code>{escape(one)}</code>" for one in [arguments, *[job.files] * has_files])
+        rows.append([_key(row, colours) + escape(row.name), *texts, *differences])
+    return table(head, rows, (2, 3))

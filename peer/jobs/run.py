@@ -1,5 +1,6 @@
 """One start of a job at a site: an ordinary `Daemon` in the job's folder, on the site's connections."""
 
+import os
 from collections.abc import Collection, Set
 from functools import partial
 from pathlib import Path
@@ -20,9 +21,11 @@ from peer.errors import NO_CAUSE, Cause, MurmurationError, first_error
 from peer.flower.project import trainer_command
 from peer.jobs import solo
 from peer.jobs.ending import LOOK_S, JobEnding, fail_if_model_differs, until_trained
+from peer.jobs.environment import gpu_variables, import_variables
 from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
 from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
+from peer.jobs.provenance import unchanged_files
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
 from peer.jobs.waits import LAST_LINES, PostedWait, public_words
@@ -192,12 +195,14 @@ class JobRun:
         job, identity = self.job, self._site.parts.identity
         if not job.is_script:
             return new_executor(ProcessExecutor, peer, self._swarm, identity, memory)
-        python = python_of(job, self._settings)
+        python, folder = python_of(job, self._settings), self._folder / CODE
+        variables = {"PATH": search_path(python)} | gpu_variables(peer.train.device, os.environ)
         if has_flower_app(job.swarm):
             command = list(trainer_command(peer.flower, self._folder / PEER_FILE))
         else:
             command = job.command_at(str(python), str(self._settings.data.path or ""))
-        kind = partial(ScriptExecutor, script=command, folder=self._folder / CODE)
+            variables |= import_variables(unchanged_files(folder, self._folder / STATE), folder, os.environ)
+        kind = partial(ScriptExecutor, script=command, folder=folder)
         executor = new_executor(kind, peer, self._swarm, identity, memory)
-        executor.environment["PATH"] = search_path(python)
+        executor.environment |= variables
         return executor

@@ -71,9 +71,9 @@ class JobSteps:
             await self._files.fetch(attachment.digest, attachment.size_bytes, holders)
         folder, record = self._book.folder_of(job), self._book.jobs[job.id].record
         is_approved = bool(record.approved_by) or job.author == self._own
-        await self._offload(
-            partial(job_folder.write_settings, folder, job, self._own, self._settings(), is_approved=is_approved)
-        )
+        has_trained = any(self._own in one.job.together for one in self._book.jobs.values())
+        write = partial(job_folder.write_settings, is_approved=is_approved, has_trained=has_trained)
+        await self._offload(write, folder, job, self._own, self._settings())
         await self._offload(job_folder.write_files, folder, job, self._own, self._book.folders.files)
 
     async def decide(self, job: Job) -> None:

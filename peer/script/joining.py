@@ -22,6 +22,7 @@ from peer.script.process import Modules, ScriptProcess, as_one_module, is_distri
 from peer.script.ranks import FollowerRank, LeaderRank
 from peer.script.scores import function_name
 from peer.script.script import Script
+from peer.script.sent_modules import check_imports
 from peer.script.session import FollowerSession, ScriptSession, WorkerSession, local_score
 from peer.script.state import LoopState, Stateful
 from peer.train.client.notices import LATER_JOIN
@@ -76,6 +77,7 @@ def join_swarm(
         return ScriptSession(LoopState(keep, private=private), local_score(model, evaluate))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
+    check_imports()
     check_no_local_results()
     model = as_one_module(model)
     check_sizes_known(model)

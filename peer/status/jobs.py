@@ -14,6 +14,9 @@ from peer.status.versions import VersionRow
 from peer.status.waiting import ENDS_WAIT
 
 MAX_ROWS = 30  # in the status
+LIST_HEAD = ("job", "state", "score", "time", "program", "arguments that differ")
+FILES_HEAD = "files that differ"
+ID_DIGITS = 6  # they distinguish jobs of one name
 
 JobState = Literal["waiting", "training", "done", "poor", "failed", "cancelled"]
 """The state "poor" is that of a job whose version is no success. Its model can still be exported."""
@@ -82,6 +85,15 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = ""  # with "alone" or "measure", the job has no version, and its score is the mean of the sites
     code: str = ""  # SHA-256 of its files, hex
     metrics: MetricsTable = MetricsTable()  # of all sites, also of those that only measure
+
+    @property
+    def given_name(self) -> str:
+        return self.name.partition("@")[0]
+
+    @property
+    def long_name(self) -> str:
+        """A name that means this job at every site."""
+        return self.name if "@" in self.name else f"{self.name}@{self.id[:ID_DIGITS]}"
 
     @property
     def has_ended(self) -> bool:

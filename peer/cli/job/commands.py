@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from peer.cli.job.differences import differing_files
 from peer.cli.job.output import only_json
 from peer.cli.job.site import ARRIVAL_S, LOOK_S, Site
 from peer.cli.job_view import detail_lines, show_lines, show_list, with_local_error
@@ -36,13 +37,14 @@ def _site_and_names(words: Sequence[str]) -> tuple[Site, Sequence[str]]:
 @folder_argument
 @json_option
 def list_(folder: Path, as_json: bool) -> None:
-    """Compare the jobs of the site in DIR (default: here): state, score, time, and the arguments that differ."""
+    """Compare the jobs of the site in DIR (default: here): state, score, time, and differing arguments and files."""
     site = Site(folder)
-    rows = tuple(record.row for record in site.records())
+    records = site.records()
+    rows = tuple(record.row for record in records)
     if as_json:
         echo_json(JobList(jobs=rows))
     elif rows:
-        show_list(rows)
+        show_list(rows, differing_files([(site.folder_of(record), record.row) for record in records]))
     else:
         click.echo(f"No jobs yet. A founder sends one: {command_for('job submit', folder)} -- python train.py {{data}}")
     if not all(row.has_ended for row in rows):

@@ -1,7 +1,11 @@
-"""Checks the options `--alone` and `--measure` of `job submit`. Functions raise `ConfigError` or `UsageError`."""
+"""The options `--alone` and `--measure` of `job submit`. Functions raise `ConfigError` or `UsageError`."""
+
+from collections.abc import Sequence
 
 import click
 
+from peer.cli.job.sending import Selection, check_command, warn
+from peer.cli.job.site import Site
 from peer.cli.swarm.drafting import Invocation
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.disclosure import Disclosure
@@ -10,6 +14,9 @@ from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
 from peer.core.jobs.posts import Mode
 from peer.errors import ConfigError
+from peer.jobs.folder import CODE, STATE
+from peer.jobs.provenance import hashes_in, unchanged_files
+from peer.jobs.records import JobRecord
 from peer.planning.plan import SwarmRequest
 
 
@@ -39,6 +46,38 @@ def check_plan(mode: Mode, swarm: SwarmFile) -> None:
     has_own_weights = swarm.task.name in (SCRIPT_TASK, "file") or {"start", "model"} & swarm.task.params.keys()
     if mode == "measure" and not has_own_weights:
         raise ConfigError("--measure: this task begins with random weights; name a model with --from JOB")
+
+
+def measured_files(
+    site: Site, measured: JobRecord | None, command: Sequence[str], includes: Sequence[str]
+) -> Selection | None:
+    """Return the files of the job whose model a `command` measures, because they choose its held-out rows.
+
+    None means the files of the current folder. That gets a warning.
+    """
+    if measured is None or not command:
+        return None
+    folder, name = site.folder_of(measured), measured.row.name
+    code = unchanged_files(folder / CODE, folder / STATE)
+    if includes:
+        why = "of --include"
+    elif not (measured.row.is_own or measured.approved_by):
+        why = "this site has not approved those"
+    elif not code or code.keys() != hashes_in(folder / STATE).keys():
+        why = "this device no longer has all of those"
+    else:
+        try:
+            check_command(command, code, folder / CODE)
+        except ConfigError:
+            why = "those lack the command's script"
+        else:
+            click.echo(
+                f"note    This job sends the files of job {name}, and not those of the current folder.", err=True
+            )
+            return Selection((folder / CODE).absolute(), code, {})
+    warn(f"This job sends the current folder's files, and not those of job {name}, because {why}.")
+    click.echo("        If they hold out other rows, the model is measured on its training rows.", err=True)
+    return None
 
 
 def can_be_measured(swarm: SwarmFile) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from peer.cli.formatting import seconds
+from peer.cli.job.differences import differing_files
 from peer.cli.job.site import Site
 from peer.cli.job_folders import is_site
 from peer.cli.status_view import history_of
@@ -36,21 +37,23 @@ def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path) ->
     """Write the comparison of these jobs, and of all jobs whose models these sites get. Return their number."""
     if number is not None:
         raise ConfigError(f"a version belongs to one job; name only its folder, DIR/{JOBS}/NAME")
-    jobs: dict[str, ComparedJob] = {}
+    jobs: dict[str, tuple[Site, JobRecord]] = {}
     for folder in folders:
         if _is_site(folder):
             site = Site(folder)
             records = [record for record in site.records() if record.row.gets_model]
         else:
             site = Site(site_of(folder))
-            records = [site.named(folder.resolve().name)]
-        jobs |= {record.row.id: _compared(site, record) for record in records}
+            records = [site.record_in(folder)]
+        jobs |= {record.row.id: (site, record) for record in records}
     if not jobs:
         raise ConfigError(
             f"{folders[0]}: this device has no part in a job yet; see `{command_for('job list', folder)}`"
         )
+    files = differing_files([(site.folder_of(record), record.row) for site, record in jobs.values()])
+    compared = [_compared(*job)._replace(files=words) for job, words in zip(jobs.values(), files, strict=True)]
     with atomic_path(out, replaces=True) as path:
-        path.write_text(jobs_html(f"Jobs of {site.swarm.name}", list(jobs.values())), encoding="utf-8")
+        path.write_text(jobs_html(f"Jobs of {site.swarm.name}", compared), encoding="utf-8")
     return len(jobs)
 
 

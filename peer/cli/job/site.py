@@ -44,15 +44,18 @@ class Site:
         return self.folder / self.folders.folder_of(record.row.name).relative_to(self.folders.site)
 
     def find(self, name: str) -> JobRecord | None:
-        """Return the job with this name. If other jobs were submitted under it too, print a note on them."""
+        """Return the job with this name. Raises `ConfigError` if it could mean several."""
         records = self.records()
-        found = next((record for record in records if record.row.name == name), None)
-        namesakes = [record for record in records if record.row.name.casefold().startswith(f"{name.casefold()}@")]
-        if found is not None and namesakes:
-            others = listed([f"{one.row.name} from {one.row.submitter}" for one in namesakes])
-            note = f"note    {name} is the job from {found.row.submitter}. The same name was also given to {others}."
-            click.echo(escape_unprintable(note), err=True)
-        return found
+        found = [record for record in records if name in (record.row.given_name, record.row.long_name)]
+        if len(found) > 1:
+            names = listed([f"{one.row.long_name} from {one.row.submitter}" for one in found])
+            raise ConfigError(escape_unprintable(f"several jobs have the name {name}; name one of them: {names}"))
+        return found[0] if found else None
+
+    def record_in(self, folder: Path) -> JobRecord:
+        """Return the job with this folder. Raises `ConfigError`."""
+        name = folder.resolve().name
+        return next((record for record in self.records() if record.row.name == name), None) or self.named(name)
 
     def named(self, name: str, *, patience_s: float = 0.0) -> JobRecord:
         """Return the job with this name, which may arrive within `patience_s`. Raises `ConfigError`."""

@@ -15,7 +15,7 @@ from peer.advice import advising
 from peer.cli.job import limits
 from peer.cli.job.left_out import left_out_lines, show_references
 from peer.cli.job.members import chosen_sites, heirs_among
-from peer.cli.job.modes import can_be_measured, check_mode, check_plan, mode_of
+from peer.cli.job.modes import can_be_measured, check_mode, check_plan, measured_files, mode_of
 from peer.cli.job.output import only_json
 from peer.cli.job.review import external_lines, file_lines, package_lines
 from peer.cli.job.sending import Selection, check_command, select, warn
@@ -143,7 +143,8 @@ def submit(
         needed = [one for one in sites if mode == "measure" or not one.only_measures]
         if min_sites and min_sites > len(needed):
             raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in needed])}")
-        selection = _script_files(site, call, include)
+        measured = origin if mode == "measure" else None
+        selection = measured_files(site, measured, call.script, include) or _script_files(site, call, include)
         request = dataclasses.replace(request, start_members=min_sites or len(needed))
         plan = _plan(site, call, request, needed, has_notes=not (mode or tries))
         waiting = with_wait(plan.swarm, plan.own_settings, job_sites=1 if mode else len(needed))
@@ -196,13 +197,9 @@ def _name_for(site: Site, given: str | None) -> str:
         return next(name for number in itertools.count(1) if (name := f"job-{number}") not in taken)
     check_job_name(given)
     for record in records:
-        if record.row.is_own and record.row.name.partition("@")[0].casefold() == given.casefold():
-            if not record.is_removed:
-                raise ConfigError(f"this device has submitted a job {record.row.name} before; choose another name")
-            click.echo(
-                f"warning Other sites may still have the earlier job {given}, so this one gets a longer name there.",
-                err=True,
-            )
+        if record.row.given_name.casefold() == given.casefold():
+            why = ", and other sites may still have it" * record.is_removed
+            raise ConfigError(f"{record.row.submitter} has submitted a job {given} before{why}; choose another name")
     return given
 
 

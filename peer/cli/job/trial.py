@@ -115,7 +115,7 @@ async def _until_signal(job: Job, identity: Identity, site: PeerFile, root: Path
 async def _error_of(job: Job, identity: Identity, site: PeerFile, root: Path) -> str:
     own, folder = identity.peer_id, root / "jobs" / job.name
     create_key_file(site.identity.key, seal(identity.seed, identity.public_key, None))  # a Flower app's host reads it
-    write_settings(folder, job, own, site, is_approved=True)
+    write_settings(folder, job, own, site, is_approved=True, has_trained=False)
     write_files(folder, job, own, root)
     if obstacle := await obstacle_of(job, read_code(root, job), own, site, folder):
         return f"a site like this one would wait for {obstacle.reason}. {obstacle.advice}"
