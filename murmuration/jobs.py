@@ -36,7 +36,10 @@ class Jobs:
         from peer.cli.job.submit import submit
 
         words = shlex.split(script) if isinstance(script, str) else list(map(str, script))
-        given = [*options_for(submit, options, reserved=("--json", "--yes")), *(["--", *words] if words else [])]
+        given = [
+            *options_for(submit, options, reserved=("--json", "--yes", "--over")),
+            *(["--", *words] if words else []),
+        ]
         return json_of(JobRow, "job", "submit", self._folder, "--json", "-y", *given, cwd=cwd)
 
     def list(self) -> "DataFrame":

@@ -39,6 +39,7 @@ from peer.system.imports import long_lived_objects
     metavar="KEY",
     help="Average over all runs with the same value of this scenario key, e.g. topology.family.name.",
 )
+@click.option("--mean-over", default="", metavar="KEY", help="For jobs: average each search over this key of --over.")
 @click.option(
     "--panels",
     default="",
@@ -81,6 +82,7 @@ def report(
     out: Path,
     png_folder: Path | None,
     group_by: str,
+    mean_over: str,
     panels: str,
     names: tuple[str, ...],
     paper_folder: Path | None,
@@ -103,8 +105,10 @@ def report(
     if not runs and not Path(PEER_FILE).is_file():
         raise click.UsageError(f"this folder has no {PEER_FILE}; name the folder of a device or of a simulation")
     runs = runs or (Path(),)
+    if mean_over and not is_comparison(runs):
+        raise click.UsageError("--mean-over is only for a site of jobs, or for several of its jobs")
     if any((run / PEER_FILE).is_file() for run in runs) or is_comparison(runs):
-        _report_devices(runs, version, out, opens=opens)
+        _report_devices(runs, version, out, mean_over, opens=opens)
         return
     if version is not None:
         raise click.UsageError(f"{runs[0]}: has no {PEER_FILE}; --version needs the folder of a device")
@@ -138,14 +142,14 @@ def report(
         click.launch(str(out))
 
 
-def _report_devices(folders: tuple[Path, ...], number: int | None, out: Path, *, opens: bool) -> None:
+def _report_devices(folders: tuple[Path, ...], number: int | None, out: Path, mean_over: str, *, opens: bool) -> None:
     context = click.get_current_context()
     for parameter in context.command.params:
         is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
-        if is_given and parameter.name not in ("runs", "out", "version", "opens"):
+        if is_given and parameter.name not in ("runs", "out", "version", "mean_over", "opens"):
             raise click.UsageError(f"{parameter.opts[0]} is only for folders of simulations")
     if is_comparison(folders):
-        num_jobs = write_jobs_report(folders, number, out)
+        num_jobs = write_jobs_report(folders, number, out, mean_over)
         click.echo(f"Report of {num_jobs} job{'s' * (num_jobs > 1)}: {out}")
     elif len(folders) > 1:
         raise click.UsageError("the report of a version takes the folder of one device; only jobs can be compared")

@@ -1,5 +1,7 @@
 """Shows jobs as text. All names and words come from other members, so each line is escaped."""
 
+import itertools
+import math
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -11,6 +13,7 @@ from msgspec.structs import replace
 
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
+from peer.jobs import averages
 from peer.jobs.comparison import Comparison
 from peer.quoting import escape_unprintable
 from peer.status.jobs import FILES_HEAD, LIST_HEAD, FailureRow, JobRow, JobSiteRow, differing_arguments
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
 
 LABEL_WIDTH = 11
+SCREEN_LINES = 34  # of `job list`, without the first head and the last line
 MAX_SITES = 20  # whose metrics `job show` prints
 
 
@@ -29,26 +33,49 @@ def show_lines(lines: Iterator[tuple[str, str]]) -> None:
             click.echo(escape_unprintable(f"{label:<{LABEL_WIDTH}}{value}"))
 
 
-def show_list(rows: Sequence[JobRow], differing_files: Sequence[str]) -> None:
-    """Print a table of jobs, and below it what needs words."""
-    cells = [(*LIST_HEAD, FILES_HEAD if any(differing_files) else "")]
+def show_list(
+    rows: Sequence[JobRow], differing_files: Sequence[str], means: Sequence[Sequence[str]], *, shows_all: bool
+) -> None:
+    """Print a table of jobs, one of their sites, what needs words, and the `means`.
+
+    To fit a screen, it leaves out the sites first, and then the oldest jobs that do not train.
+    """
+    cells = {}
     for row, arguments, files in zip(rows, differing_arguments(rows), differing_files, strict=True):
-        cells.append((row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments, files))
-    _show_table(cells)
+        cells[row.id] = (row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments, files)
+    of_sites = []
     if any(row.metrics.has_further for row in rows):
         compared = Comparison(rows)
-        click.echo()
-        _show_table([compared.head, *(line.texts for line in compared.lines())])
-    if remarks := [f"{row.name}: {row.state_line}" for row in rows if row.detail]:
-        click.echo("\n".join(["", *map(escape_unprintable, remarks)]))
+        of_sites = _table([compared.head, *(line.texts for line in compared.lines())])
+    of_means = _table([averages.HEAD, *means]) if means else []
+    room = math.inf if shows_all else SCREEN_LINES - len(of_means)
+    shown = _fitting(rows, room)
+    has_sites = shown == _fitting(rows, room - len(of_sites)) == list(rows)
+    left_out = [f"{len(rows) - len(shown)} older jobs"] * (len(shown) < len(rows))
+    left_out += ["each site's metrics"] * bool(of_sites and not has_sites)
+    blocks = [
+        _table([(*LIST_HEAD, FILES_HEAD if any(differing_files) else ""), *(cells[row.id] for row in shown)]),
+        of_sites if has_sites else [],
+        [escape_unprintable(f"{row.name}: {row.state_line}") for row in shown if row.detail],
+        of_means,
+        [f"--all also shows {' and '.join(left_out)}."] if left_out else [],
+    ]
+    click.echo("\n\n".join("\n".join(block) for block in blocks if block))
 
 
-def _show_table(cells: Sequence[Sequence[str]]) -> None:
+def _fitting(rows: Sequence[JobRow], num_lines: float) -> list[JobRow]:
+    """Return the training jobs and the newest ones, as far as they fit. A remark takes a further line."""
+    ranked = sorted(rows, key=lambda row: (row.state != "training", -row.submitted_s))
+    used = itertools.accumulate(1 + bool(row.detail) for row in ranked)
+    kept = {row.id for row, lines in zip(ranked, used, strict=True) if lines <= num_lines}
+    return [row for row in rows if row.id in kept]
+
+
+def _table(cells: Sequence[Sequence[str]]) -> list[str]:
     table = [[escape_unprintable(cell) for cell in line] for line in cells]
     widths = [max(len(line[column]) for line in table) for column in range(len(table[0]))]
-    for number, line in enumerate(table):
-        text = "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-        click.secho(text, bold=not number)
+    head, *lines = ("  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in table)
+    return [click.style(head, bold=True), *lines]
 
 
 def _time_of(row: JobRow) -> str:

@@ -6,6 +6,7 @@ from itertools import cycle
 from typing import NamedTuple
 
 from peer.evaluation.metrics import format_metric
+from peer.jobs import averages
 from peer.jobs.comparison import Comparison, side_by_side
 from peer.status.history import Point, finite
 from peer.status.jobs import FILES_HEAD, LIST_HEAD, JobRow, differing_arguments
@@ -34,14 +35,20 @@ class ComparedJob(NamedTuple):
         return [(round, value) for round, value in values if value is not None]
 
 
-def jobs_html(title: str, jobs: Sequence[ComparedJob]) -> str:
-    """Return the page."""
+def jobs_html(title: str, jobs: Sequence[ComparedJob], mean_over: str = "") -> str:
+    """Return the page. With `mean_over`, it averages each search over that key. Raises `ConfigError`."""
     by_id = {job.row.id: job for job in jobs}
     scored = [by_id[row.id] for row in side_by_side([job.row for job in jobs]) if finite(row.score) is not None]
     colours = {job.row.id: colour for job, colour in zip(scored, cycle(COLOURS))}
     figure = _figure(scored, colours) if scored else "<p>No job has a score on this device, so there is no figure.</p>"
-    sections = f"<h2>Scores</h2>{figure}{_metrics(jobs, colours)}<h2>Jobs</h2>{_table(jobs, colours)}"
+    means = _means(jobs, mean_over) if mean_over else ""
+    sections = f"<h2>Scores</h2>{figure}{means}{_metrics(jobs, colours)}<h2>Jobs</h2>{_table(jobs, colours)}"
     return document(title, f"<h1>{escape(title)}</h1>{sections}")
+
+
+def _means(jobs: Sequence[ComparedJob], key: str) -> str:
+    rows = [list(map(escape, line)) for line in averages.averages_over(key, [job.row for job in jobs])]
+    return f"<h2>Means over {escape(key)}</h2>{table(averages.HEAD, rows, range(4, len(averages.HEAD)))}"
 
 
 def _metrics(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:

@@ -1,5 +1,7 @@
 """The jobs of a swarm as users see them. `job list --json` and `job show --json` print these structs."""
 
+import itertools
+import re
 import shlex
 from collections.abc import Sequence
 from typing import Literal
@@ -16,6 +18,8 @@ from peer.status.waiting import ENDS_WAIT
 MAX_ROWS = 30  # in the status
 LIST_HEAD = ("job", "state", "score", "time", "program", "arguments that differ")
 FILES_HEAD = "files that differ"
+OVER = "--over"
+IN_SEARCH = re.compile(r"(?P<search>.+)\+\d+of(?P<size>\d+)")
 ID_DIGITS = 6  # they distinguish jobs of one name
 
 JobState = Literal["waiting", "training", "done", "poor", "failed", "cancelled"]
@@ -96,6 +100,23 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         return self.name if "@" in self.name else f"{self.name}@{self.id[:ID_DIGITS]}"
 
     @property
+    def search(self) -> str:
+        """The name of its search, or ""."""
+        found = IN_SEARCH.fullmatch(self.given_name)
+        return found["search"] if found and OVER in self.options else ""
+
+    @property
+    def search_size(self) -> int:
+        found = IN_SEARCH.fullmatch(self.given_name)
+        return int(found["size"]) if found else 1
+
+    @property
+    def values(self) -> dict[str, str]:
+        """Its values in a search, by their keys."""
+        pairs = (word.partition("=") for option, word in itertools.pairwise(self.options) if option == OVER)
+        return {key: value for key, _, value in pairs}
+
+    @property
     def has_ended(self) -> bool:
         return self.state not in ("waiting", "training")
 
@@ -135,7 +156,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
                 last.append(word)
             else:
                 groups.append([word])
-        return [shlex.join(group) for group in groups]
+        return [shlex.join(group) for group in groups if group[0] != OVER]
 
 
 class JobList(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,6 +185,11 @@ class SiteList(msgspec.Struct, frozen=True, kw_only=True):
     sites: tuple[SiteRow, ...]
 
 
+def name_in_search(search: str, number: int, size: int) -> str:
+    """Return the name of a search's job. It has the size, so that a site knows when all have arrived."""
+    return f"{search}+{number}of{size}"
+
+
 def queue_line(jobs: Sequence[JobRow]) -> str:
     """Describe the jobs in a status: those that train, the number of those that wait, and a wait for missing sites."""
     if not jobs:
@@ -184,8 +210,11 @@ def queue_line(jobs: Sequence[JobRow]) -> str:
 def differing_arguments(jobs: Sequence[JobRow]) -> list[str]:
     """Return each job's arguments, without those that all jobs with its program have at the same place."""
     texts = []
+    by_program: dict[str, list[list[str]]] = {}
     for job in jobs:
-        alike = [other.arguments for other in jobs if other.program == job.program]
+        by_program.setdefault(job.program, []).append(job.arguments)
+    for job in jobs:
+        alike = by_program[job.program]
         kept = [one for place, one in enumerate(job.arguments) if not all(_has(other, one, place) for other in alike)]
         texts.append(" ".join(kept))
     return texts

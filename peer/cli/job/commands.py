@@ -1,5 +1,6 @@
 """The commands of `job` for jobs that exist. `submit.py` makes new ones."""
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,8 +15,9 @@ from peer.cli.terminal import PEER_FILE, command_for, echo_json, folder_argument
 from peer.control import calls
 from peer.control.calls import Call, JobRequest
 from peer.errors import ConfigError, DeadlineError, MurmurationError
+from peer.jobs.averages import averages_over
 from peer.jobs.records import JobRecord
-from peer.quoting import escape_unprintable
+from peer.quoting import escape_unprintable, listed
 from peer.status.jobs import JobList, JobRow
 
 FILES_S = 60.0  # that `approve` waits for a job's files
@@ -35,18 +37,31 @@ def _site_and_names(words: Sequence[str]) -> tuple[Site, Sequence[str]]:
 
 @click.command("list")
 @folder_argument
+@click.option("--name", help="Only the jobs of this search.")
+@click.option("--mean-over", metavar="KEY", help="Average each search's scores over this key of --over.")
+@click.option("--all", "shows_all", is_flag=True, help="Show all jobs and sites, also if they do not fit a screen.")
 @json_option
-def list_(folder: Path, as_json: bool) -> None:
+def list_(folder: Path, name: str | None, mean_over: str | None, shows_all: bool, as_json: bool) -> None:
     """Compare the jobs of the site in DIR (default: here): state, score, time, and differing arguments and files."""
+    if as_json and mean_over:
+        raise click.UsageError("--json has each job's score and options; leave out --mean-over")
     site = Site(folder)
-    records = site.records()
+    records = site.records() if name is None else site.all_named(name)
+    if records or as_json:
+        _list(site, records, as_json=as_json, shows_all=shows_all, mean_over=mean_over)
+    else:
+        click.echo(f"No jobs yet. A founder sends one: {command_for('job submit', folder)} -- python train.py {{data}}")
+
+
+def _list(
+    site: Site, records: Sequence[JobRecord], *, as_json: bool, shows_all: bool = True, mean_over: str | None = None
+) -> None:
     rows = tuple(record.row for record in records)
     if as_json:
         echo_json(JobList(jobs=rows))
-    elif rows:
-        show_list(rows, differing_files([(site.folder_of(record), record.row) for record in records]))
     else:
-        click.echo(f"No jobs yet. A founder sends one: {command_for('job submit', folder)} -- python train.py {{data}}")
+        files = differing_files([(site.folder_of(record), record.row) for record in records])
+        show_list(rows, files, averages_over(mean_over, rows) if mean_over else [], shows_all=shows_all)
     if not all(row.has_ended for row in rows):
         site.note_if_stopped()
 
@@ -56,14 +71,17 @@ def list_(folder: Path, as_json: bool) -> None:
 @folder_argument
 @json_option
 def show(name: str, folder: Path, as_json: bool) -> None:
-    """Show each site's state of the job NAME, with the cause of a wait or a failure."""
+    """Show each site's state of the job NAME, with the cause of a wait or a failure. A search gets a list."""
     site = Site(folder)
-    record = site.named(name)
-    row = with_local_error(record, site.own)
+    records = site.all_named(name)
+    if records[0].row.search == name:
+        _list(site, records, as_json=as_json)
+        return
+    row = with_local_error(records[0], site.own)
     if as_json:
         echo_json(row)
     else:
-        show_lines(detail_lines(row, site.folder_of(record)))
+        show_lines(detail_lines(row, site.folder_of(records[0])))
     if not row.has_ended:
         site.note_if_stopped()
 
@@ -76,25 +94,20 @@ def show(name: str, folder: Path, as_json: bool) -> None:
 )
 @json_option
 def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
-    """Wait until the job NAME has ended, also if it has not arrived yet.
+    """Wait until the job or the search NAME has ended, also if it has not arrived yet.
 
     The exit code is 0 only after a success, and `murmuration export DIR/jobs/NAME` then works. A job with
     --alone or --measure has metrics instead of a model.
     """
     site = Site(folder)
     site.note_if_stopped()
-    deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-    record, shown = None, ""
-    while True:
-        record = site.newest(record) if record else site.find(name)
-        if record is not None and (record.row.has_ended or not record.row.gets_model):
-            break
-        if (line := record.row.state_line if record else "it has not arrived yet") != shown:
-            click.echo(escape_unprintable(f"{name}: {line}"), err=True)
-            shown = line
-        if time.monotonic() > deadline:
-            raise DeadlineError(f"job {name} has not ended within {timeout:g} s")
-        time.sleep(LOOK_S)
+    records = _ended(site, name, math.inf if timeout is None else timeout)
+    if records[0].row.search == name:
+        _list(site, records, as_json=as_json)
+        if failed := [record.row.name for record in records if _why_no_model(site, record)]:
+            raise MurmurationError(f"search {name} has no success in {listed(failed)}; see `murmuration job show JOB`")
+        return
+    (record,) = records
     row = with_local_error(record, site.own)
     if as_json:
         echo_json(row)
@@ -104,6 +117,26 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
         export = f"{command_for('export', site.folder_of(record))} -o model"
         step = command_for("job list", folder) if row.mode else export
         click.echo(escape_unprintable(f"{name}: {'; '.join(filter(None, [row.state_line, row.figure]))}. Next: {step}"))
+
+
+def _ended(site: Site, name: str, timeout_s: float) -> list[JobRecord]:
+    """Return the jobs of this name after their end, and print each change until then. Raises `DeadlineError`."""
+    deadline, shown = time.monotonic() + timeout_s, ""
+    records: list[JobRecord] = []
+    are_all = False
+    while True:
+        records = [site.newest(record) for record in records] if are_all else site.find_all(name)
+        are_all = are_all or site.are_all(name, records)
+        unended = [record.row for record in records if record.row.gets_model and not record.row.has_ended]
+        if are_all and not unended:
+            return records
+        line = f"{unended[0].name}: {unended[0].state_line}" if unended else f"{name}: it has not arrived yet"
+        if line != shown:
+            click.echo(escape_unprintable(line), err=True)
+            shown = line
+        if time.monotonic() > deadline:
+            raise DeadlineError(f"job {name} has not ended within {timeout_s:g} s")
+        time.sleep(LOOK_S)
 
 
 def _why_no_model(site: Site, record: JobRecord) -> str:
@@ -125,29 +158,47 @@ def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
     """Let the site in DIR (default: here) run these jobs.
 
     For each job, it shows the command, the files, their difference from the last approved ones, and what will leave
-    the site. Approved code has all rights of this user. The approval covers exactly that job.
+    the site. Approved code has all rights of this user. The approval covers exactly that job. The name of a search
+    stands for all its jobs.
     """
-    from peer.cli.job.review import show_job
-    from peer.jobs.attachments import read_code
-
     site, names = _site_and_names(words)
     rows = []
     earlier: dict[object, str] = {}
     with only_json(as_json) as show_json:
-        for record in [_with_files(site, site.named(name, patience_s=ARRIVAL_S)) for name in names]:
-            described = site.folders.job(record.row.id)
-            if described is not None and site.own not in described.sites:
-                click.echo(f"skipped    {record.row.name} needs no approval here, because it has other sites\n")
+        for name, named in [(name, _open_jobs(site, name, ARRIVAL_S)) for name in names]:
+            records = [record for one in named if _shown(site, record := _with_files(site, one), earlier)]
+            what = f"these {len(records)} jobs of {name}" if len(records) > 1 else name
+            if any(not record.row.has_ended for record in records) and not (
+                yes or _agrees(f"Run {what} at this site?")
+            ):
+                click.echo(f"skipped    {name}\n")
                 continue
-            if described is not None and not record.row.has_ended:
-                if record.post.stage != "declined" or not record.post.reason:
-                    show_job(site, record, described, read_code(site.folders.files, described), earlier)
-                if not yes and not _agrees(f"Run {record.row.name} at this site?"):
-                    click.echo(f"skipped    {record.row.name}\n")
-                    continue
-            rows.append(calls.APPROVE.send(site.peer, JobRequest(id=record.row.id)))
-            click.echo(f"approved   {record.row.name}\n")
+            for record in records:
+                rows.append(calls.APPROVE.send(site.peer, JobRequest(id=record.row.id)))
+                click.echo(f"approved   {record.row.name}\n")
         show_json(JobList(jobs=tuple(rows)))
+
+
+def _open_jobs(site: Site, name: str, patience_s: float) -> list[JobRecord]:
+    """Return the job with this name, or those of a search that have not ended, if there are any."""
+    records = site.all_named(name, patience_s=patience_s)
+    return [record for record in records if not record.row.has_ended] or records
+
+
+def _shown(site: Site, record: JobRecord, earlier: dict[object, str]) -> bool:
+    """Print what an approval covers. Return whether this site can give one."""
+    from peer.cli.job.review import show_job
+    from peer.jobs.attachments import read_code
+
+    described = site.folders.job(record.row.id)
+    if described is None:
+        return True
+    if site.own not in described.sites:
+        click.echo(f"skipped    {record.row.name} needs no approval here, because it has other sites\n")
+        return False
+    if not record.row.has_ended and (record.post.stage != "declined" or not record.post.reason):
+        show_job(site, record, described, read_code(site.folders.files, described), earlier)
+    return True
 
 
 @click.command()
@@ -184,9 +235,12 @@ def _agrees(question: str) -> bool:
 
 def _send_all(call: Call[JobRequest, JobRow], words: Sequence[str], done: str, *, as_json: bool) -> None:
     site, names = _site_and_names(words)
-    patience_s = 0.0 if call in (calls.REMOVE, calls.RELEASE) else ARRIVAL_S
+    if call in (calls.REMOVE, calls.RELEASE):
+        records = [record for name in names for record in site.all_named(name)]
+    else:
+        records = [record for name in names for record in _open_jobs(site, name, ARRIVAL_S)]
     rows = []
-    for record in [site.named(name, patience_s=patience_s) for name in names]:
+    for record in records:
         rows.append(call.send(site.peer, JobRequest(id=record.row.id)))
         click.echo(f"{done:<11}{record.row.name}", err=as_json)
     if as_json:

@@ -8,6 +8,7 @@ COMMANDS = {
     "submit": ("peer.cli.job.submit:submit", "Send a job to the sites."),
     "list": ("peer.cli.job.commands:list_", "Compare the jobs."),
     "show": ("peer.cli.job.commands:show", "Show each site's state of a job."),
+    "log": ("peer.cli.job.log:log", "Print the output of a job's script at this site."),
     "wait": ("peer.cli.job.commands:wait", "Wait until a job has ended."),
     "approve": ("peer.cli.job.commands:approve", "Read jobs, and let this site run them."),
     "diff": ("peer.cli.job.commands:diff", "Show all changes of a job's files since the last approval."),

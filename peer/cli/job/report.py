@@ -33,7 +33,7 @@ def _is_job(folder: Path) -> bool:
     return folder.resolve().parent.name == JOBS and _is_site(site_of(folder))
 
 
-def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path) -> int:
+def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path, mean_over: str = "") -> int:
     """Write the comparison of these jobs, and of all jobs whose models these sites get. Return their number."""
     if number is not None:
         raise ConfigError(f"a version belongs to one job; name only its folder, DIR/{JOBS}/NAME")
@@ -53,7 +53,7 @@ def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path) ->
     files = differing_files([(site.folder_of(record), record.row) for site, record in jobs.values()])
     compared = [_compared(*job)._replace(files=words) for job, words in zip(jobs.values(), files, strict=True)]
     with atomic_path(out, replaces=True) as path:
-        path.write_text(jobs_html(f"Jobs of {site.swarm.name}", compared), encoding="utf-8")
+        path.write_text(jobs_html(f"Jobs of {site.swarm.name}", compared, mean_over), encoding="utf-8")
     return len(jobs)
 
 

@@ -2,6 +2,7 @@
 
 import difflib
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -57,16 +58,44 @@ class Site:
         name = folder.resolve().name
         return next((record for record in self.records() if record.row.name == name), None) or self.named(name)
 
-    def named(self, name: str, *, patience_s: float = 0.0) -> JobRecord:
-        """Return the job with this name, which may arrive within `patience_s`. Raises `ConfigError`."""
+    def find_all(self, name: str) -> list[JobRecord]:
+        """Return the job with this name, or those of this search that have arrived. Raises `ConfigError`."""
+        if found := self.find(name):
+            return [found]
+        records = [record for record in self.records() if name and record.row.search == name]
+        if len({record.row.submitter for record in records}) > 1:
+            raise ConfigError(f"several founders have submitted a search {name}; name its jobs instead")
+        return records
+
+    def are_all(self, name: str, records: Sequence[JobRecord]) -> bool:
+        """Return whether no further job of this name will arrive."""
+        if not records or records[0].row.search != name:
+            return bool(records)
+        return sum(record.row.search == name for record in self.folders.records()) >= records[0].row.search_size
+
+    def all_named(self, name: str, *, patience_s: float = 0.0) -> list[JobRecord]:
+        """Return the job or the search with this name, which may arrive within `patience_s`. Raises `ConfigError`."""
         deadline = time.monotonic() + patience_s
-        while (found := self.find(name)) is None and time.monotonic() < deadline and self.is_running:
+        while not self.are_all(name, found := self.find_all(name)):
+            if time.monotonic() >= deadline or not self.is_running:
+                break
             time.sleep(LOOK_S)
-        if found is not None:
+        else:
+            return found
+        if found:
+            size = found[0].row.search_size
+            click.echo(f"warning This device has only {len(found)} of the {size} jobs of search {name}.", err=True)
             return found
         close = difflib.get_close_matches(name, [record.row.name for record in self.records()], n=1)
         advice = f"did you mean {close[0]}?" if close else f"see `{command_for('job list', self.folder)}`"
         raise ConfigError(escape_unprintable(f"{name_of(self.folder)} has no job {name!r}; {advice}"))
+
+    def named(self, name: str, *, patience_s: float = 0.0) -> JobRecord:
+        """Return the one job with this name. Raises `ConfigError`."""
+        first, *_ = self.all_named(name, patience_s=patience_s)
+        if first.row.search == name:
+            raise ConfigError(f"{name} is a search; name one of its jobs, such as {first.row.name}")
+        return first
 
     def newest(self, record: JobRecord) -> JobRecord:
         return self.folders.record(record.row.id) or record

@@ -18,6 +18,7 @@ from peer.cli.job.members import chosen_sites, heirs_among
 from peer.cli.job.modes import can_be_measured, check_mode, check_plan, measured_files, mode_of
 from peer.cli.job.output import only_json
 from peer.cli.job.review import external_lines, file_lines, package_lines
+from peer.cli.job.search import combinations, filled, jobs_of_search
 from peer.cli.job.sending import Selection, check_command, select, warn
 from peer.cli.job.site import LOOK_S, Site
 from peer.cli.job_view import show_lines
@@ -42,7 +43,7 @@ from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile, canonical, swarm_id
 from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
-from peer.core.jobs.posts import Mode
+from peer.core.jobs.posts import MAX_JOBS, Mode
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.flower.project import read_project
@@ -56,8 +57,8 @@ from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.script_fits import with_wait
 from peer.planning.trial import wants_trial
-from peer.quoting import listed
-from peer.status.jobs import JobRow, SiteList, SiteRow
+from peer.quoting import escape_unprintable, listed
+from peer.status.jobs import OVER, JobList, JobRow, SiteList, SiteRow
 from peer.store.pooled import read_pooled
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
@@ -87,6 +88,13 @@ HAS_FILES = ("unapproved", "approved", "ready", "training")
 @click.option("--min-sites", type=click.IntRange(min=1), metavar="N", help="The sites that it needs; default: all.")
 @click.option("--alone", is_flag=True, help="Each site trains by itself, and sends only its metrics.")
 @click.option("--measure", is_flag=True, help="No site trains. Each measures the model of --from, or the script's own.")
+@click.option(
+    OVER,
+    "axes",
+    multiple=True,
+    metavar="KEY=[V1, V2, ...]",
+    help="Submit a job for each value, in place of {KEY} in the command. Repeat it for a grid.",
+)
 @click.option("--include", multiple=True, metavar="PATH", help="Also send this file, folder or pattern. Repeatable.")
 @click.option("--try", "tries", is_flag=True, help="Run the job's files here up to the first steps, and send nothing.")
 @click.option(
@@ -107,6 +115,7 @@ def submit(
 
     \b
       murmuration job submit north --name wide -- python train.py {data} --width 256
+      murmuration job submit north --name rates --over 'lr=[0.001,0.01]' -- python train.py {data} --lr {lr}
       murmuration job submit north --name robust --task table --param target=outcome --method monna
 
     A script's job sends the Python, YAML and TOML files of the current folder, and its requirements: at most 1,000
@@ -123,8 +132,14 @@ def submit(
         tries = tries or data is not None
         if as_json and tries:
             raise click.UsageError("--try makes no job; leave out --json")
-        limits.check_words([*options["script"], *options["param"], *options["run_config"], *options["settings"]])
-        limits.check_text([*options["script"], *_given_options()])
+        command = options["script"]
+        limits.check_text([*command, *options["axes"], *_given_options()])
+        search = combinations(options.pop("axes"), command)
+        for values in search:
+            limits.check_words(
+                [*filled(command, values), *options["param"], *options["run_config"], *options["settings"]]
+            )
+        options["script"] = filled(command, search[0])
         site = Site(folder)
         data = data.absolute() if data else site.peer.data.path
         name = _name_for(site, options.pop("name"))
@@ -157,19 +172,27 @@ def submit(
             note_new_pool(call.origins)
         sites = sites if can_be_measured(plan.swarm) else needed
         job, files = _described(site, call, plan, selection.code, sites, origin, mode)
+        jobs = jobs_of_search(job, command, search)
+        for one in jobs:
+            check_command(one.command, selection.code, selection.root)
         if tries:
             from peer.cli.job.trial import try_job
 
             _show_files(job, selection)
             try_job(job, files, site.peer, data)
             return
-        _confirm(site, job, selection, sites, asks=not call.yes)
-        with site.folders.in_outbox(job, files) as outbox:
-            row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
-        click.echo(f"submitted  {row.name}")
-        row = row if site.own in job.sites else _handed_over(site, row)
-        _show_next_steps(site, row)
-        show_json(row)
+        _confirm(site, jobs, selection, sites, asks=not call.yes)
+        rows = [_sent(site, one, files) for one in jobs]
+        rows = rows if site.own in job.sites else _handed_over(site, rows)
+        _show_next_steps(site, rows[0])
+        show_json(JobList(jobs=tuple(rows)) if any(search) else rows[0])
+
+
+def _sent(site: Site, job: Job, files: Sequence[bytes]) -> JobRow:
+    with site.folders.in_outbox(job, files) as outbox:
+        row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
+    click.echo(escape_unprintable(" ".join([f"submitted  {row.name}", *map("=".join, row.values.items())])))
+    return row
 
 
 def _members(site: Site) -> SiteList:
@@ -193,11 +216,11 @@ def _site_of_trial(site: Site, *, lacks_data: bool) -> SiteRow:
 def _name_for(site: Site, given: str | None) -> str:
     records = site.folders.records()
     if given is None:
-        taken = {record.row.name for record in records}
+        taken = {record.row.search or record.row.name for record in records}
         return next(name for number in itertools.count(1) if (name := f"job-{number}") not in taken)
     check_job_name(given)
     for record in records:
-        if record.row.given_name.casefold() == given.casefold():
+        if given.casefold() in (record.row.given_name.casefold(), record.row.search.casefold()):
             why = ", and other sites may still have it" * record.is_removed
             raise ConfigError(f"{record.row.submitter} has submitted a job {given} before{why}; choose another name")
     return given
@@ -379,7 +402,10 @@ def _given_options() -> Iterator[str]:
                 yield from (option.opts[0], Path(one).name if name in ("test", "start") else str(one))
 
 
-def _confirm(site: Site, job: Job, selection: Selection, sites: Sequence[SiteRow], *, asks: bool) -> None:
+def _confirm(site: Site, jobs: Sequence[Job], selection: Selection, sites: Sequence[SiteRow], *, asks: bool) -> None:
+    job, num_queued = jobs[0], sum(not record.row.has_ended for record in site.records())
+    if len(jobs) > 1 and num_queued + len(jobs) > MAX_JOBS:
+        raise ConfigError(f"the queue has {num_queued} of {MAX_JOBS} jobs, so it lacks room for {len(jobs)} more")
     budget = JobBudget(site.peer.store.folder)
     if site.own in job.sites and (objection := budget.objection(job, site.peer.train.max_epsilon)):
         raise ConfigError(f"this site's train.max_epsilon rules out the job, because {objection}")
@@ -390,7 +416,10 @@ def _confirm(site: Site, job: Job, selection: Selection, sites: Sequence[SiteRow
     show_lines(iter([("sites", names + ("" if needs_all else f"; {job.min_sites} must take part"))]))
     _show_files(job, selection)
     show_lines(external_lines(site, job))
-    if asks and not click.confirm("Submit this job?", default=True):
+    if len(jobs) > 1 and job.swarm.privacy.epsilon:
+        warn(f"The ε of these {len(jobs)} jobs add up to {len(jobs) * job.swarm.privacy.epsilon:g} for each record.")
+    question = f"Submit these {len(jobs)} jobs?" if len(jobs) > 1 else "Submit this job?"
+    if asks and not click.confirm(question, default=True):
         raise ConfigError("nothing was sent")
 
 
@@ -404,24 +433,24 @@ def _show_files(job: Job, selection: Selection) -> None:
         click.echo("        Move such packages to a file that no site reads, such as requirements-dev.txt.", err=True)
 
 
-def _handed_over(site: Site, row: JobRow) -> JobRow:
-    """Wait until a site has the job's files, so that this device may go offline."""
+def _handed_over(site: Site, rows: list[JobRow]) -> list[JobRow]:
+    """Wait until a site has each job's files, so that this device may go offline."""
     deadline = time.monotonic() + HAND_OVER_S
-    while not (row.has_ended or any(one.state in HAS_FILES for one in row.sites)):
-        if time.monotonic() > deadline or not any(one.is_online for one in row.sites) or not site.is_running:
+    while not all(row.has_ended or any(one.state in HAS_FILES for one in row.sites) for row in rows):
+        if time.monotonic() > deadline or not any(one.is_online for one in rows[0].sites) or not site.is_running:
             click.echo("warning No site has the job's files yet, so keep this device online.", err=True)
-            return row
+            return rows
         time.sleep(LOOK_S)
-        record = site.folders.record(row.id)
-        row = record.row if record else row
-    if not row.has_ended:
+        rows = [record.row if (record := site.folders.record(row.id)) else row for row in rows]
+    if not all(row.has_ended for row in rows):
         click.echo("           A site has its files, so this device may go offline.")
-    return row
+    return rows
 
 
 def _show_next_steps(site: Site, row: JobRow) -> None:
     if row.has_ended:
         show_lines(iter([("state", row.state_line)]))
     click.echo("\nNext:")
-    click.echo(f"  {command_for(f'job show {row.name}', site.folder)}    each site's state")
-    click.echo(f"  {command_for(f'job wait {row.name}', site.folder)}")
+    name, shown = (row.search, "each job's state") if row.search else (row.name, "each site's state")
+    click.echo(f"  {command_for(f'job show {name}', site.folder)}    {shown}")
+    click.echo(f"  {command_for(f'job wait {name}', site.folder)}")

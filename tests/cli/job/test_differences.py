@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from peer.cli.job.modes import measured_files
-from peer.cli.job.site import Site
 from peer.jobs.code import CodeFile, pack, write_code
 from peer.jobs.provenance import save_hashes
 from peer.jobs.records import JobRecord
@@ -14,14 +13,6 @@ from tests.control.some_jobs import MARKUP, a_job
 from tests.wording import mentions
 
 FILES = {"train.py": "import torch", "config.yaml": "lr: 0.1  # the rate\nfold: 0\n"}
-
-
-@pytest.fixture
-def site(says):
-    says("swarm", "new", "north", "--jobs", "--listen", "/ip4/127.0.0.1/tcp/0", "-y")
-    site = Site(Path("north"))
-    site.folders.known.mkdir(parents=True)
-    return site
 
 
 def add(site, name, files, *, is_removed=False, **fields):
@@ -45,10 +36,10 @@ def add(site, name, files, *, is_removed=False, **fields):
         ({"config.yaml": "lr: 0.1\nfold: 0\npassword: hunter2hunter2"}, "config.yaml", "config.yaml@"),
     ],
 )
-def test_the_list_names_what_differs(site, says, changes, first, second):
-    add(site, "one", FILES)
+def test_the_list_names_what_differs(north, says, changes, first, second):
+    add(north, "one", FILES)
     assert "files that differ" not in says("job", "list", "north")
-    add(site, "two", FILES | changes)
+    add(north, "two", FILES | changes)
     head, *lines = says("job", "list", "north").splitlines()
     assert head.endswith("files that differ")
     assert first in lines[0]
@@ -56,39 +47,39 @@ def test_the_list_names_what_differs(site, says, changes, first, second):
     assert "hunter2" not in "".join(lines)
 
 
-def test_the_report_has_a_changed_line_as_text(site, says):
-    add(site, "one", FILES)
-    add(site, "two", FILES | {"config.yaml": MARKUP})
+def test_the_report_has_a_changed_line_as_text(north, says):
+    add(north, "one", FILES)
+    add(north, "two", FILES | {"config.yaml": MARKUP})
     says("report", "north")
     page = Path("report.html").read_text()
     assert "config.yaml (&lt;img" in page
     assert "<img" not in page
 
 
-def test_a_measuring_job_sends_the_files_of_the_measured_one(site):
-    selection = measured_files(site, add(site, "one", FILES), ["python", "train.py"], ())
+def test_a_measuring_job_sends_the_files_of_the_measured_one(north):
+    selection = measured_files(north, add(north, "one", FILES), ["python", "train.py"], ())
     assert {name: file.content.decode() for name, file in selection.code.items()} == FILES
 
 
 @pytest.mark.parametrize("cause", ["--include", "lack the command's script", "no longer has", "not approved"])
-def test_other_files_than_the_measured_ones_get_a_warning(site, capsys, cause):
-    record = add(site, "one", FILES, is_own=cause != "not approved")
+def test_other_files_than_the_measured_ones_get_a_warning(north, capsys, cause):
+    record = add(north, "one", FILES, is_own=cause != "not approved")
     if cause == "no longer has":
-        (site.folder_of(record) / "code" / "config.yaml").write_text("fold: 1")
+        (north.folder_of(record) / "code" / "config.yaml").write_text("fold: 1")
     command = ["python", "score.py" if "script" in cause else "train.py"]
-    assert measured_files(site, record, command, ["train.py"] * (cause == "--include")) is None
+    assert measured_files(north, record, command, ["train.py"] * (cause == "--include")) is None
     assert mentions(capsys.readouterr().err, f"not those of job one … {cause}")
 
 
 @pytest.mark.parametrize("fields", [{}, {"is_removed": True}, {"is_own": False}])
-def test_a_name_is_submitted_only_once(site, says, fields):
-    add(site, "wide", FILES, **fields)
+def test_a_name_is_submitted_only_once(north, says, fields):
+    add(north, "wide", FILES, **fields)
     assert "choose another name" in says("job", "submit", "north", "--name", "Wide", "--", "python", "a.py", code=2)
 
 
-def test_a_name_of_two_jobs_means_neither(site, says):
-    first = add(site, "wide", FILES, submitter="north")
-    add(site, "wide@1a2b3c", FILES, submitter="south")
+def test_a_name_of_two_jobs_means_neither(north, says):
+    first = add(north, "wide", FILES, submitter="north")
+    add(north, "wide@1a2b3c", FILES, submitter="south")
     long_name = first.row.long_name
     assert f"{long_name} from north, wide@1a2b3c from south" in says("job", "approve", "wide", "north", "-y", code=2)
     assert "wide, from north" in says("job", "show", long_name, "north")

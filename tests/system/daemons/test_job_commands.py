@@ -70,6 +70,22 @@ def test_a_founder_without_data_runs_the_example_s_script(devices):
     output_of(devices, "export", "office/jobs/longer", "-o", "model.pt")
 
 
+def test_one_name_approves_and_awaits_a_search(devices):
+    shutil.copytree(EXAMPLES / "jobs", devices.folder, dirs_exist_ok=True)
+    subprocess.run([sys.executable, "make_data.py"], cwd=devices.folder, check=True)
+    with (devices.folder / "train.py").open("a") as file:
+        file.write("print('width', options.width)\n")
+    start_sites(devices, office=["--no-train"], north=["--data", "data/north.npz"])
+    script = ("--", "python", "train.py", "{data}", "--epochs", "5", "--width", "{width}")
+    output_of(devices, "job", "submit", "office", "--name", "widths", "--over", "width=[32,64]", *script)
+    output_of(devices, "job", "approve", "widths", "north", "-y")
+    output_of(devices, "job", "wait", "widths", "office")
+    first, second = (job["score"] for job in row_of(devices, "widths", "office")["jobs"])
+    means = output_of(devices, "job", "list", "office", "--mean-over", "width")
+    assert f"{50 * (first + second):.1f} %" in means.splitlines()[-1]
+    assert "width 64" in output_of(devices, "job", "log", "widths+2of2", "north", "--follow")
+
+
 def test_a_python_file_runs_at_a_site_only_after_its_approval(devices):
     wine, traces = EXAMPLES / "wine", devices.folder / "traces"
     leaves_a_trace = f"with open({str(traces)!r}, 'a') as trace:\n    print(__file__, file=trace)\n"
