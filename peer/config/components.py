@@ -238,6 +238,11 @@ def allows_codec(method: MethodSettings, protocol: str) -> bool:
     return True
 
 
+def only_measures_job(peer: PeerFile) -> bool:
+    """Return whether a site only measures this job. Its approval, and not the job's noise, then governs its figures."""
+    return peer.jobs.site is not None and peer.train.measure_only
+
+
 def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:
     """Raise `ConfigError` if a training device would not get the guarantee that it demands, or that the swarm has."""
     demand, data = peer.train.max_epsilon, peer.data
@@ -252,7 +257,7 @@ def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:
         )
     if swarm.privacy.epsilon and (data.of > 1 or data.samples is not None):
         raise ConfigError("data.of and data.samples choose records by position, which ε does not cover; leave them out")
-    if swarm.privacy.epsilon and data.test is not None:
+    if swarm.privacy.epsilon and data.test is not None and not only_measures_job(peer):
         raise ConfigError("data.test: leave it out, because ε does not cover its results; use `murmuration evaluate`")
 
 

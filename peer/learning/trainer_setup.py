@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.config.components import SCRIPT_TASK, check_site_privacy, has_flower_app
+from peer.config.components import SCRIPT_TASK, check_site_privacy, has_flower_app, only_measures_job
 from peer.config.disclosure import Disclosure
 from peer.config.features import features_of
 from peer.config.peer_file import PeerFile, store_for
@@ -40,8 +40,8 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
     privacy = swarm.privacy.at_most(peer.train.max_epsilon)
-    is_external = peer.jobs.site is not None and train.measure_only
-    if is_external and swarm.task.name != SCRIPT_TASK:  # it has no neighbour, and a private trainer holds out no rows
+    if only_measures_job(peer) and swarm.task.name != SCRIPT_TASK:
+        # It has no neighbour, and a private trainer holds out no rows.
         privacy = PrivacySettings()
     return TrainConfig(
         **asdict(swarm.method),
