@@ -23,8 +23,9 @@ from peer.errors import ConfigError
 from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.code import write_code
 from peer.jobs.job import DATA, Job
-from peer.jobs.provenance import HASHES_FILE, save_hashes
+from peer.jobs.records import CODE, LOG, STATE
 from peer.jobs.results import RESULT_FILE, saved_versions
+from peer.jobs.sent_files import HASHES_FILE, save_hashes
 from peer.learning.trainer_setup import MEAN_FILE
 from peer.script.files import FOLDER, LAYOUT, LAYOUT_COPIES
 from peer.store import privacy_ledger
@@ -40,7 +41,6 @@ from peer.versions.files import pin_of
 from peer.versions.ledger import LEDGER_FILE
 
 PEER_FILE, SWARM_FILE = "peer.toml", "swarm.toml"
-CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
 NO_LIMIT = 2**60  # a finished job's store has only its version

@@ -30,6 +30,7 @@ from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, flush_to_disk
 
 JOBS = "jobs"
+CODE, STATE, LOG = "code", "state", "log"  # in a job's folder; the log is in its state
 DESCRIPTION = "job"  # in a folder of the outbox, beside each attachment under its digest
 JOURNAL_FILE = "job-record.jsonl"
 

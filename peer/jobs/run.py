@@ -22,11 +22,12 @@ from peer.flower.project import trainer_command
 from peer.jobs import solo
 from peer.jobs.ending import LOOK_S, JobEnding, fail_if_model_differs, until_trained
 from peer.jobs.environment import gpu_variables, import_variables
-from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
+from peer.jobs.folder import PEER_FILE
 from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
-from peer.jobs.provenance import unchanged_files
 from peer.jobs.readiness import python_of
+from peer.jobs.records import CODE, LOG, STATE
+from peer.jobs.sent_files import unchanged_files
 from peer.jobs.transport import SharedTransport
 from peer.jobs.waits import LAST_LINES, PostedWait, public_words
 from peer.launch import claimed, new_executor

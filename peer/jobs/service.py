@@ -32,9 +32,9 @@ from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import WHY_ASKED, Accounts
 from peer.jobs.commands import JobCommands
 from peer.jobs.files import JobFiles
-from peer.jobs.folder import PEER_FILE, STATE
+from peer.jobs.folder import PEER_FILE
 from peer.jobs.job import MAX_JOB_BYTES, Job, read_job
-from peer.jobs.records import JobFolders, JobRecord
+from peer.jobs.records import STATE, JobFolders, JobRecord
 from peer.jobs.results import version_row
 from peer.jobs.rows import LEFT_QUEUE, JobDescriber, first_row, with_metrics, with_version
 from peer.jobs.run import JobRun

@@ -27,11 +27,10 @@ from peer.jobs.code import Code
 from peer.jobs.consent import hides_metrics, is_approved_by, why_not_exact
 from peer.jobs.failures import failure_of
 from peer.jobs.files import JobFiles
-from peer.jobs.folder import CODE, STATE
 from peer.jobs.job import Job, digest_of
 from peer.jobs.opening import harmless_part
 from peer.jobs.readiness import Obstacle, obstacle_of
-from peer.jobs.records import PERSONS, Approver, JobRecord
+from peer.jobs.records import CODE, PERSONS, STATE, Approver, JobRecord
 from peer.jobs.run import JobRun, RunReport
 from peer.jobs.solo import MAX_METRICS_BYTES, encoded, read_metrics
 from peer.net.transport import Offload

@@ -105,7 +105,7 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
     if records[0].row.search == name:
         _list(site, records, as_json=as_json)
         if failed := [record.row.name for record in records if _why_no_model(site, record)]:
-            raise MurmurationError(f"search {name} has no success in {listed(failed)}; see `murmuration job show JOB`")
+            raise MurmurationError(f"no success in {listed(failed)}; see `murmuration job show {failed[0]}`")
         return
     (record,) = records
     row = with_local_error(record, site.own)
@@ -168,9 +168,8 @@ def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
         for name, named in [(name, _open_jobs(site, name, ARRIVAL_S)) for name in names]:
             records = [record for one in named if _shown(site, record := _with_files(site, one), earlier)]
             what = f"these {len(records)} jobs of {name}" if len(records) > 1 else name
-            if any(not record.row.has_ended for record in records) and not (
-                yes or _agrees(f"Run {what} at this site?")
-            ):
+            asks = not yes and any(not record.row.has_ended for record in records)
+            if asks and not _agrees(f"Run {what} at this site?"):
                 click.echo(f"skipped    {name}\n")
                 continue
             for record in records:

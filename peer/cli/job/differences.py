@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from peer.cli.job.secrets import secret_in_file
-from peer.jobs.folder import CODE, STATE
-from peer.jobs.provenance import hashes_in, unchanged_file
+from peer.jobs.records import CODE, STATE
+from peer.jobs.sent_files import hashes_in, unchanged_file
 from peer.quoting import listed
 from peer.status.jobs import JobRow
 
@@ -62,7 +62,7 @@ def _described(versions: dict[str, SentFiles]) -> dict[str, str]:
 
 
 def _in_words(name: str, versions: Sequence[SentFiles]) -> Iterator[str]:
-    """Yield each version's own lines of a file, or its hash if these lines do not tell all."""
+    """Yield each version's own lines of a file, or its hash if these lines are too many or too long."""
     common = set.intersection(*(set(files.lines_of(name)) for files in versions if name in files.hashes))
     for files in versions:
         if name not in files.hashes:

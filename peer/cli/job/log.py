@@ -10,7 +10,7 @@ import msgspec
 from peer.cli.job.site import LOOK_S, Site
 from peer.cli.scripts import plain_line
 from peer.cli.terminal import folder_argument
-from peer.jobs.folder import LOG, STATE
+from peer.jobs.records import LOG, STATE
 from peer.monitoring.logs import OLD_FILES
 
 

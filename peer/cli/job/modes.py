@@ -14,9 +14,8 @@ from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
 from peer.core.jobs.posts import Mode
 from peer.errors import ConfigError
-from peer.jobs.folder import CODE, STATE
-from peer.jobs.provenance import hashes_in, unchanged_files
-from peer.jobs.records import JobRecord
+from peer.jobs.records import CODE, STATE, JobRecord
+from peer.jobs.sent_files import hashes_in, unchanged_files
 from peer.planning.plan import SwarmRequest
 
 

@@ -19,9 +19,8 @@ from peer.errors import ConfigError
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, unpack
 from peer.jobs.consent import columns_of, disclosures_of, why_not_exact
-from peer.jobs.folder import CODE
 from peer.jobs.job import DATA, Job
-from peer.jobs.records import JobRecord
+from peer.jobs.records import CODE, JobRecord
 from peer.jobs.requirements import requirements_of
 from peer.quoting import escape_unprintable, listed
 

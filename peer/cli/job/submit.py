@@ -49,9 +49,8 @@ from peer.errors import ConfigError
 from peer.flower.project import read_project
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
-from peer.jobs.folder import STATE
 from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
-from peer.jobs.records import JobRecord
+from peer.jobs.records import STATE, JobRecord
 from peer.jobs.requirements import tools_in
 from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest

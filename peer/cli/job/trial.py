@@ -20,9 +20,10 @@ from peer.daemon import Daemon
 from peer.errors import MurmurationError
 from peer.identity import Identity, create_key_file, seal
 from peer.jobs.attachments import read_code
-from peer.jobs.folder import STATE, write_files, write_settings
+from peer.jobs.folder import write_files, write_settings
 from peer.jobs.job import Job
 from peer.jobs.readiness import obstacle_of
+from peer.jobs.records import STATE
 from peer.jobs.run import JobRun
 from peer.monitoring.logs import configure_logs
 from peer.net.libp2p_host import Libp2pTransport

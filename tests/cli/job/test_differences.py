@@ -7,8 +7,8 @@ import pytest
 
 from peer.cli.job.modes import measured_files
 from peer.jobs.code import CodeFile, pack, write_code
-from peer.jobs.provenance import save_hashes
 from peer.jobs.records import JobRecord
+from peer.jobs.sent_files import save_hashes
 from tests.control.some_jobs import MARKUP, a_job
 from tests.wording import mentions
 
