@@ -102,6 +102,13 @@ def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved
     return words
 
 
+def toml_list(values: Iterable[object]) -> str:
+    """Return values as a list in TOML. Raises `TypeError` for a text, which would fall into its letters."""
+    if isinstance(values, str):
+        raise TypeError(f"expected a list of values, not the text {values!r}")
+    return toml_value(json.loads(json.dumps(list(values), default=_plain)))
+
+
 def _parameters(values: Mapping[str, Any]) -> list[str]:
     return [f"--param={name}={json.dumps(value, default=_plain)}" for name, value in values.items()]
 

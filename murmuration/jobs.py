@@ -1,11 +1,11 @@
 """`Device.jobs`: the commands of `murmuration job` from Python."""
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Unpack
 
-from murmuration.commands import json_of, options_for
+from murmuration.commands import json_of, options_for, toml_list
 from murmuration.frames import frame_of
 from murmuration.options import Folder, SubmitOptions
 from peer.status.jobs import JobList, JobRow, differing_arguments
@@ -33,14 +33,39 @@ class Jobs:
         `script` is a command, with `{data}` for each site's own path. Its files are in the folder `cwd`, by default
         the current one. `options` are those of the command, and other keywords are parameters of the task.
         """
+        return self._submit(JobRow, script, (), cwd, options)
+
+    def search(
+        self,
+        script: str | Sequence[str],
+        over: Mapping[str, Iterable[object]],
+        *,
+        cwd: Folder | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> tuple[JobRow, ...]:
+        """Submit a job for each combination of the values in `over`, and return these jobs.
+
+        north.jobs.search("python train.py {data} --lr {lr}", {"lr": [0.001, 0.01]}, name="rates")
+        """
+        if not over:
+            raise ValueError("over needs a key with its values, such as {'lr': [0.001, 0.01]}")
+        axes = [f"--over={key}={toml_list(values)}" for key, values in over.items()]
+        return self._submit(JobList, script, axes, cwd, options).jobs
+
+    def _submit[T](
+        self,
+        kind: type[T],
+        script: str | Sequence[str],
+        axes: Sequence[str],
+        cwd: Folder | None,
+        options: SubmitOptions,
+    ) -> T:
         from peer.cli.job.submit import submit
 
         words = shlex.split(script) if isinstance(script, str) else list(map(str, script))
-        given = [
-            *options_for(submit, options, reserved=("--json", "--yes", "--over")),
-            *(["--", *words] if words else []),
-        ]
-        return json_of(JobRow, "job", "submit", self._folder, "--json", "-y", *given, cwd=cwd)
+        given = [*axes, *options_for(submit, options, reserved=("--json", "--yes", "--over"))]
+        command = ["--", *words] if words else []
+        return json_of(kind, "job", "submit", self._folder, "--json", "-y", *given, *command, cwd=cwd)
 
     def list(self) -> "DataFrame":
         """Return the jobs, oldest first. The column `arguments` has those that differ between them."""

@@ -92,7 +92,7 @@ def test_predictions_keep_the_index_and_the_type_of_classes(classes: list[str], 
         (join, JoinOptions, {"data", "yes", "no_run", "until_done"}),
         (ticket, InviteOptions, {"uses", "qr"}),
         (export, ExportOptions, {"output", "version"}),
-        (submit, SubmitOptions, {"yes", "json", "try", "try_data"}),
+        (submit, SubmitOptions, {"yes", "json", "try", "try_data", "over"}),
     ],
 )
 def test_each_option_is_a_typed_keyword(command: click.Command, typed: type, of_the_method: set[str]) -> None:

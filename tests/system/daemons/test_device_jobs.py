@@ -46,6 +46,9 @@ def test_two_sites_run_a_job_from_python(tmp_path: Path) -> None:
             assert listed["arguments"]["declined"] == "--for declined"
             south.jobs.remove("declined")
             assert "declined" not in set(south.jobs.list()["name"])
+            grid = north.jobs.search("python train.py {lr}", {"lr": (0.1, 1)}, name="rates", cwd=tmp_path / "code")
+            assert [job.command[-1] for job in grid] == ["0.1", "1"]
+            assert len(north.jobs.cancel("rates")) == 2
             with pytest.raises(ConfigError, match="is a job"):
                 south.job("table").stop()
 
