@@ -93,20 +93,24 @@ def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved
         elif name == "--param" and isinstance(value, Mapping):
             words += _parameters(value)
         elif name == "--set" and isinstance(value, Mapping):
-            settings = json.loads(json.dumps(dict(value), default=_plain))
-            words += [f"--set={key}={toml_value(one)}" for key, one in settings.items()]
+            words += [f"--set={key}={toml_value(one)}" for key, one in _converted(dict(value)).items()]
         elif name in ("--node-config", "--run-config") and isinstance(value, Mapping):
-            words.append(f"{name}={config_text(json.loads(json.dumps(dict(value), default=_plain)))}")
+            words.append(f"{name}={config_text(_converted(dict(value)))}")
         else:
             words += _option(name, known[name], value)
     return words
 
 
 def toml_list(values: Iterable[object]) -> str:
-    """Return values as a list in TOML. Raises `TypeError` for a text, which would fall into its letters."""
+    """Return values as a list in TOML. Raises `TypeError` for a single text."""
     if isinstance(values, str):
         raise TypeError(f"expected a list of values, not the text {values!r}")
-    return toml_value(json.loads(json.dumps(list(values), default=_plain)))
+    return toml_value(_converted(list(values)))
+
+
+def _converted(values: object) -> Any:
+    """Return nested values with only the types of JSON."""
+    return json.loads(json.dumps(values, default=_plain))
 
 
 def _parameters(values: Mapping[str, Any]) -> list[str]:

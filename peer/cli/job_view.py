@@ -50,7 +50,7 @@ def show_list(
     of_means = _table([averages.HEAD, *means]) if means else []
     room = math.inf if shows_all else SCREEN_LINES - len(of_means)
     shown = _fitting(rows, room)
-    has_sites = shown == _fitting(rows, room - len(of_sites)) == list(rows)
+    has_sites = len(_fitting(rows, room - len(of_sites))) == len(rows)
     left_out = [f"{len(rows) - len(shown)} older jobs"] * (len(shown) < len(rows))
     left_out += ["each site's metrics"] * bool(of_sites and not has_sites)
     blocks = [

@@ -8,9 +8,9 @@ from peer.errors import ConfigError
 from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
 from peer.status.jobs import JobRow
+from peer.status.metrics import UNKNOWN
 
 HEAD = ["search", "values", "scored jobs", "metric", "mean", "standard deviation", "lowest", "highest"]
-UNKNOWN = "-"
 
 
 def averages_over(key: str, jobs: Sequence[JobRow]) -> list[list[str]]:
