@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Unpack
 from murmuration.commands import json_of, options_for, toml_list
 from murmuration.frames import frame_of
 from murmuration.options import Folder, SubmitOptions
-from peer.status.jobs import JobList, JobRow, differing_arguments
+from peer.status.job_columns import differing_arguments
+from peer.status.jobs import JobList, JobRow
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -70,12 +71,13 @@ class Jobs:
     def list(self) -> "DataFrame":
         """Return the jobs, oldest first. The column `arguments` has those that differ between them."""
         rows = json_of(JobList, "job", "list", self._folder, "--json").jobs
-        return frame_of(rows, JobRow, without=("version", "sites", "metrics")).assign(
+        return frame_of(rows, JobRow, without=("version", "sites", "metrics", "progress")).assign(
             arguments=differing_arguments(rows)
         )
 
     def show(self, name: str) -> JobRow:
         """Return a job with its version, and with the state of each site."""
+        self._check_is_no_search(name)
         return json_of(JobRow, "job", "show", "--json", "--", name, self._folder)
 
     def wait(self, name: str, *, timeout: float | None = None) -> JobRow:
@@ -83,8 +85,15 @@ class Jobs:
 
         Raises `MurmurationError` after any other end, and `TimeoutError` after `timeout` seconds.
         """
+        self._check_is_no_search(name)
         limit = () if timeout is None else (f"--timeout={timeout}",)
         return json_of(JobRow, "job", "wait", "--json", *limit, "--", name, self._folder)
+
+    def _check_is_no_search(self, name: str) -> None:
+        from peer.cli.job.site import Site
+
+        if (site := Site(Path(self._folder))).find_all(name):
+            site.named(name)
 
     def approve(self, *names: str) -> tuple[JobRow, ...]:
         """Print what these jobs run, and approve them without a question. Their code has all rights of this user."""

@@ -181,6 +181,7 @@ class Daemon:
             self.current.common,
             self.reporting.graph,
         )
+        self.reporter = MemberReporter(self.parts, self.current, self.reporting, self._alone, self._history.history)
         actions = page_actions(peer.swarm.file.parent, swarm, self.admission.ticket, self.pauses)
         self.page = Page(self._history.view, lambda: self._history.history.points, actions)
 
@@ -265,12 +266,14 @@ class Daemon:
         await self.network.start(nursery, self.current.look)
         nursery.start_soon(self.current.poll_while_stuck)
         nursery.start_soon(self.network.addresses.keep_address_book)
-        nursery.start_soon(MemberReporter(self.parts, self.current, self.reporting, self._alone).publish, self.state)
+        nursery.start_soon(self.reporter.publish, self.state)
         nursery.start_soon(self.versions.run)
         if self._swarm.task.name == SCRIPT_TASK:
             await nursery.start(self.pool.run)
         nursery.start_soon(self._history.run, self.node.offload)
         nursery.start_soon(self.reporting.watch_weights)
+        if self.current.learning is not None:
+            nursery.start_soon(self.reporting.watch_pace)
         if self.pauses is not None and self.current.learning is not None:
             nursery.start_soon(self.pauses.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)

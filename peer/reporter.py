@@ -1,6 +1,7 @@
 """Collects this device's figures from the parts of its daemon, and publishes them to the other members."""
 
 import trio
+from msgspec.structs import replace
 
 from peer.config.disclosure import Disclosure
 from peer.core.sources import Source
@@ -12,18 +13,26 @@ from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report
 from peer.state.schema import OfferedModel
 from peer.state.shared_state import SharedState
+from peer.status.history import RoundHistory
+from peer.status.progress import CurvePoint, SiteProgress, sendable, thinned
 
 
 class MemberReporter:
     """The source of this device's `MemberReport`."""
 
     def __init__(
-        self, parts: DeviceParts, current: CurrentLearning, reporting: StatusReporter, alone: SoloBaselines
+        self,
+        parts: DeviceParts,
+        current: CurrentLearning,
+        reporting: StatusReporter,
+        alone: SoloBaselines,
+        history: RoundHistory,
     ) -> None:
         self._parts = parts
         self._current = current
         self._reporting = reporting
         self._alone = alone
+        self._history = history
 
     async def publish(self, state: SharedState) -> None:
         """Keep this device's name and figures up to date in the shared state, until cancelled."""
@@ -83,3 +92,22 @@ class MemberReporter:
             histograms=held_out.histograms if held_out is not None and self._current.common.shares_histograms else (),
         )
         return policy.redact(report)
+
+    def progress(self, since: int, *, has_figures: bool) -> SiteProgress:
+        """Return what a job's members may know of the training, with the points from the round `since` on.
+
+        It has a loss and a score only if `report` has them. That says nothing about rounds with other data.
+        """
+        policy, report, figures = Disclosure.for_swarm(self._current.swarm), self.report(), self._reporting.figures()
+        has_figures &= not policy.why_hidden
+        has_loss = has_figures and report.loss is not None
+        has_score = has_figures and (report.accuracy, report.held_out) != (None, None)
+
+        def allowed(loss: float | None, score: float | None) -> dict[str, float | None]:
+            return {"loss": sendable(loss) if has_loss else None, "score": sendable(score) if has_score else None}
+
+        newest = replace(self._reporting.progress(), **allowed(figures.loss, figures.accuracy_mixed))
+        first = max(1, min(since, newest.round))
+        points = [one for one in self._history.points if one.round >= first and one.samples == figures.samples]
+        curve = [CurvePoint(one.round, one.at_s, **allowed(one.loss, one.accuracy)) for one in points]
+        return SiteProgress(policy.redact(newest), thinned(curve) if has_loss or has_score else ())

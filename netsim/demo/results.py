@@ -121,7 +121,7 @@ class RoundLine(msgspec.Struct, frozen=True):
     round: int
     timestamp: str
     loss: float | None
-    accuracy_local: float
+    accuracy_local: float | None
     accuracy_mixed: float
     num_mixed: int
     duration_s: float
@@ -196,9 +196,9 @@ def plot_curves(results: Results, path: Path) -> None:
         colour = f"C{place % 10}"
         rounds = [line.round for line in peer.rounds]
         mixed = [100 * line.accuracy_mixed for line in peer.rounds]
-        local = [100 * line.accuracy_local for line in peer.rounds]
+        local = {line.round: 100 * line.accuracy_local for line in peer.rounds if line.accuracy_local is not None}
         axes.plot(rounds, mixed, color=colour, linewidth=1.8, label=short_id(peer.peer))
-        axes.plot(rounds, local, color=colour, linewidth=0.7, alpha=0.5)
+        axes.plot(list(local), list(local.values()), color=colour, linewidth=0.7, alpha=0.5)
         axes.axhline(100 * peer.alone, color=colour, linewidth=0.7, linestyle=":", alpha=0.8)
     axes.axhline(100 * results.centralised, color="black", linestyle="--", label="all data in one place")
     _mark_kill(results, axes)

@@ -4,28 +4,35 @@ It is a separate process that reads the daemon's history. So a slow or broken tr
 """
 
 import contextlib
+import itertools
 import re
 import signal
 import time
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from peer.cli.job_folders import check_is_no_site, record_of_resting_job, resting_status
+from peer.cli.job_folders import check_is_no_site, record_of, record_of_resting_job, resting_status
 from peer.cli.status_view import history_of, status_of
-from peer.cli.terminal import folder_argument, peer_file_in
+from peer.cli.terminal import folder_argument, peer_file_in, site_of
 from peer.config.peer_file import PeerFile
 from peer.control.calls import HISTORY
 from peer.control.client import NoAnswerError
-from peer.errors import MurmurationError, need
+from peer.core.messages import PeerId
+from peer.errors import ConfigError, MurmurationError, need
 from peer.monitoring.trackers import CurveRow, MLflow, RunName, TensorBoard, Tracker, WeightsAndBiases
 from peer.quoting import escape_unprintable, short_id
 from peer.status.device import Status
+from peer.status.jobs import JobSiteRow
+from peer.status.progress import SiteProgress
 
 if TYPE_CHECKING:
+    from peer.jobs.records import JobRecord
     from peer.status.history import Point
 
 INTERVAL_S = 2.0
@@ -43,6 +50,8 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
 
     The curves begin with the rounds so far. A later call continues the same run. The figures come from this device's
     data, so choose a tracker that may see them.
+
+    The folder of a job that this device does not train gives a run for each of its sites.
     """
     kinds: dict[str, tuple[type[TensorBoard | MLflow | WeightsAndBiases], str | None]] = {
         "tensorboardX": (TensorBoard, tensorboard),
@@ -55,27 +64,66 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
     need(*(package for package, _, _ in wanted))
     peer = peer_file_in(folder)
     check_is_no_site(folder, peer)
-    job = record_of_resting_job(folder, peer)
+    job = record_of(folder, peer)
     has_ended = job is not None and job.row.has_ended
-    status = resting_status(job, peer) if job and has_ended else status_of(peer)
-    run = run_name(status)
+    sources = _sites_of_job(folder, job) if job and job.row.started_s is None else [_own_source(folder, peer)]
     with contextlib.ExitStack() as stack:
         stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
-        feeds = []
-        for _, kind, place in wanted:
+        feeds: Feeds = {source: [] for source in sources}
+        for (_, kind, place), source in itertools.product(wanted, sources):
             with _failures_of(kind.title):
-                tracker = kind(place, run)
+                tracker = kind(place, source.run)
             stack.callback(_close, tracker)
-            feeds.append(TrackerFeed(tracker))
-            click.echo(f"{kind.title}: {escape_unprintable(tracker.where)}")
+            if all(feed.tracker.where != tracker.where for opened in feeds.values() for feed in opened):
+                click.echo(f"{kind.title}: {escape_unprintable(tracker.where)}")
+            feeds[source].append(TrackerFeed(tracker))
         if once or has_ended:
-            rows = _rows_of(history_of(peer), status.metric) if has_ended else _new_rows(peer, feeds)
-            for feed in feeds:
+            for feed, rows in _news(feeds):
                 feed.send(rows)
         else:
             click.echo("Ctrl-C ends this command. The device keeps running.")
             with contextlib.suppress(KeyboardInterrupt):
-                follow(lambda: _new_rows(peer, feeds), feeds)
+                follow(feeds)
+
+
+@dataclass(frozen=True, eq=False)
+class CurveSource:
+    """One run. `rows(round)` returns its rows from that round on, and may also return earlier ones."""
+
+    run: RunName
+    rows: Callable[[int], Sequence[CurveRow]]
+
+
+def _own_source(folder: Path, peer: PeerFile) -> CurveSource:
+    job = record_of_resting_job(folder, peer)
+    if job is None or not job.row.has_ended:
+        return CurveSource(run_name(status_of(peer)), partial(_new_rows, peer))
+    status = resting_status(job, peer)
+    return CurveSource(run_name(status), lambda _: _rows_of(history_of(peer), status.metric))
+
+
+def _sites_of_job(folder: Path, job: JobRecord) -> list[CurveSource]:
+    """Return a run for each training site of a job that has not begun at this device."""
+    from peer.cli.job.site import Site
+    from peer.config.disclosure import Disclosure
+    from peer.status.history import Point
+
+    site, row = Site(site_of(folder)), job.row
+    described = site.folders.job(row.id)
+    if described is None or not described.together or Disclosure.for_swarm(described.swarm).why_hidden:
+        raise ConfigError(f"{folder}: the sites of this job send no curves; run this command at a site that trains")
+
+    def rows(peer: str, _since: int) -> list[CurveRow]:
+        found = site.progress(job).sites.get(PeerId(peer), SiteProgress())
+        points = [Point(at_s=one.at_s, round=one.round, accuracy=one.score, loss=one.loss) for one in found.curve]
+        return _rows_of(points, found.newest.metric)
+
+    def run(one: JobSiteRow) -> RunName:
+        settings = {"job": row.name, "job_id": row.id, "device": one.name, "peer": one.peer}
+        run_id = f"{_plain(row.name)}-{_plain(one.name)}-{short_id(one.peer)}-{row.id[:6]}"
+        return RunName(run_id, one.name, row.name, settings)
+
+    return [CurveSource(run(one), partial(rows, one.peer)) for one in row.sites if one.peer in described.together]
 
 
 class TrackerFeed:
@@ -104,13 +152,22 @@ class TrackerFeed:
         return row._replace(values={name: value for name, value in row.values.items() if value != sent.get(name)})
 
 
-def follow(new_rows: Callable[[], Sequence[CurveRow]], feeds: Sequence[TrackerFeed]) -> None:
+type Feeds = Mapping[CurveSource, list[TrackerFeed]]
+
+
+def _news(feeds: Feeds) -> Iterator[tuple[TrackerFeed, Sequence[CurveRow]]]:
+    for source, of_source in feeds.items():
+        rows = source.rows(min(feed.round for feed in of_source))
+        yield from ((feed, rows) for feed in of_source)
+
+
+def follow(feeds: Feeds) -> None:
     """Send new rows until Ctrl-C. A stopped daemon or a failing tracker is reported once, and tried again."""
     is_online = True
     retry_at: dict[TrackerFeed, float] = {}
     while True:
         try:
-            rows = new_rows()
+            news = list(_news(feeds))
         except NoAnswerError as error:
             if is_online:
                 click.echo(f"Waiting for the daemon: {error}", err=True)
@@ -119,7 +176,7 @@ def follow(new_rows: Callable[[], Sequence[CurveRow]], feeds: Sequence[TrackerFe
             if not is_online:
                 click.echo("The daemon answers again.", err=True)
             is_online = True
-            for feed in feeds:
+            for feed, rows in news:
                 if time.monotonic() >= retry_at.get(feed, 0.0):
                     _try(feed, rows, retry_at)
         time.sleep(INTERVAL_S)
@@ -137,13 +194,13 @@ def _try(feed: TrackerFeed, rows: Sequence[CurveRow], retry_at: dict[TrackerFeed
             click.echo(f"{feed.tracker.title} works again.", err=True)
 
 
-def _new_rows(peer: PeerFile, feeds: Sequence[TrackerFeed]) -> list[CurveRow]:
+def _new_rows(peer: PeerFile, since: int) -> list[CurveRow]:
     from peer.status.history import Since  # not for `--help`: it loads structlog
 
     status = status_of(peer)
     if status.data is None:  # until the trainer has started, the name of its metric is unknown
         return []
-    return _rows_of(HISTORY.send(peer, Since(min(feed.round for feed in feeds))).points, status.metric)
+    return _rows_of(HISTORY.send(peer, Since(since)).points, status.metric)
 
 
 def _rows_of(points: Sequence[Point], metric: str) -> list[CurveRow]:

@@ -16,7 +16,8 @@ from peer.cli.formatting import UNKNOWN, seconds
 from peer.jobs import averages
 from peer.jobs.comparison import Comparison
 from peer.quoting import escape_unprintable
-from peer.status.jobs import FILES_HEAD, LIST_HEAD, FailureRow, JobRow, JobSiteRow, differing_arguments
+from peer.status.job_columns import difference_columns, score_columns
+from peer.status.jobs import FailureRow, JobRow, JobSiteRow
 
 if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
@@ -40,9 +41,15 @@ def show_list(
 
     To fit a screen, it leaves out the sites first, and then the oldest jobs that do not train.
     """
-    cells = {}
-    for row, arguments, files in zip(rows, differing_arguments(rows), differing_files, strict=True):
-        cells[row.id] = (row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments, files)
+    columns = {
+        "job": [row.name for row in rows],
+        "state": [row.state for row in rows],
+        **score_columns(rows),
+        "time": [_time_of(row) for row in rows],
+        "program": [row.program for row in rows],
+        **difference_columns(rows, differing_files),
+    }
+    cells = {row.id: [column[place] for column in columns.values()] for place, row in enumerate(rows)}
     of_sites = []
     if any(row.metrics.has_further for row in rows):
         compared = Comparison(rows)
@@ -54,19 +61,28 @@ def show_list(
     left_out = [f"{len(rows) - len(shown)} older jobs"] * (len(shown) < len(rows))
     left_out += ["each site's metrics"] * bool(of_sites and not has_sites)
     blocks = [
-        _table([(*LIST_HEAD, FILES_HEAD if any(differing_files) else ""), *(cells[row.id] for row in shown)]),
+        _table([list(columns), *(cells[row.id] for row in shown)]),
         of_sites if has_sites else [],
-        [escape_unprintable(f"{row.name}: {row.state_line}") for row in shown if row.detail],
+        [escape_unprintable(line) for row in shown for line in _remarks_on(row)],
         of_means,
         [f"--all also shows {' and '.join(left_out)}."] if left_out else [],
     ]
     click.echo("\n\n".join("\n".join(block) for block in blocks if block))
 
 
+def _remarks_on(row: JobRow) -> list[str]:
+    return news_lines(row) if row.detail or row.progress else []
+
+
+def news_lines(row: JobRow) -> list[str]:
+    """Return a job's state, and the progress of its sites."""
+    return [f"{row.name}: {row.state_line}", *(f"  {line}" for line in row.progress_lines)]
+
+
 def _fitting(rows: Sequence[JobRow], num_lines: float) -> list[JobRow]:
     """Return the training jobs and the newest ones, as far as they fit. A remark takes a further line."""
     ranked = sorted(rows, key=lambda row: (row.state != "training", -row.submitted_s))
-    used = itertools.accumulate(1 + bool(row.detail) for row in ranked)
+    used = itertools.accumulate(1 + len(_remarks_on(row)) for row in ranked)
     kept = {row.id for row, lines in zip(ranked, used, strict=True) if lines <= num_lines}
     return [row for row in rows if row.id in kept]
 
@@ -89,7 +105,9 @@ def with_local_error(record: JobRecord, own: str) -> JobRow:
         if site.peer != own or not record.error:
             return site
         if site.failure is not None:
-            return replace(site, failure=replace(site.failure, message=record.error))
+            shared = site.failure.message
+            message = record.error if record.error.startswith(shared) else shared  # the end of standard error
+            return replace(site, failure=replace(site.failure, message=message))
         return replace(site, advice=record.error)
 
     return replace(record.row, sites=tuple(map(completed, record.row.sites)))
@@ -119,17 +137,18 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
         yield from (("" if place else "metrics", line) for place, line in enumerate(row.metrics.in_words(MAX_SITES)))
     yield "sites", f"{len(row.sites)}; {'all' if row.min_sites == len(row.sites) else row.min_sites} must take part"
     width = max((len(site.name) for site in row.sites), default=0)
+    progress = {site.peer: site.newest.in_words() for site in row.progress}
     for site in row.sites:
-        first, *more = _site_lines(site)
+        first, *more = _site_lines(site, progress.get(site.peer, ""))
         yield "", f"{site.name:<{width}}  {first}"
         yield from (("", f"{'':<{width}}  {line}") for line in more)
 
 
-def _site_lines(site: JobSiteRow) -> Iterator[str]:
+def _site_lines(site: JobSiteRow, progress: str) -> Iterator[str]:
     if site.failure is not None:
         yield from _failure_lines(site.failure)
         return
-    state = site.state + ", offline" * (not site.is_online)
+    state = site.state + ", offline" * (not site.is_online) + f": {progress}" * bool(progress)
     yield (
         state + f", waits for {site.waits_for}" * bool(site.waits_for) + f", because {site.reason}" * bool(site.reason)
     )

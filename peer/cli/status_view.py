@@ -37,6 +37,7 @@ from peer.status.device import (
     Status,
     WeightRow,
     describe_common_metric,
+    progress_of,
     round_time_line,
     version_line,
 )
@@ -307,7 +308,9 @@ def _gain(status: Status) -> list[Text]:
 
 
 def _round(status: Status) -> str:
-    return f"{status.round} of {status.total_rounds}" if status.total_rounds else str(status.round)
+    rounds = f"{status.round} of {status.total_rounds}" if status.total_rounds else str(status.round)
+    outlook = progress_of(status).outlook
+    return rounds + f" ({outlook})" * bool(outlook)
 
 
 def _data(data: DataStatus | None) -> str:

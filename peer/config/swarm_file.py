@@ -420,7 +420,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             unit="rounds",
             ge=1,
             le=1_000_000,
-            larger="less work, and accuracy_local repeats its last value",
+            larger="less work, and the log and the curves lack accuracy_local in the other rounds",
             smaller="1: two evaluations in each round",
             since="0.4.0",
             change="between rounds",

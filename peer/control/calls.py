@@ -31,6 +31,7 @@ from peer.status.content import (
 )
 from peer.status.jobs import JobRow, SiteList
 from peer.status.members import PeerList, Register
+from peer.status.progress import JobProgress
 from peer.status.versions import VersionStatus
 
 if TYPE_CHECKING:
@@ -320,6 +321,7 @@ FINISH = Call("POST", "/swarm/finish", FinishRequest, VersionStatus)  # answers 
 ROLLBACK = Call("POST", "/swarm/rollback", RollbackRequest, VersionStatus)
 
 JOB_SITES = Call("GET", "/jobs/sites", Empty, SiteList)
+JOB_PROGRESS = Call("POST", "/jobs/progress", JobRequest, JobProgress)
 SUBMIT = Call("POST", "/jobs/submit", SubmitRequest, JobRow)
 APPROVE = Call("POST", "/jobs/approve", JobRequest, JobRow)
 DECLINE = Call("POST", "/jobs/decline", JobRequest, JobRow)

@@ -8,8 +8,10 @@ import trio
 from msgspec.structs import replace
 
 from peer.core.jobs.posts import JobPost
-from peer.jobs.job import Job
+from peer.core.messages import PeerId
+from peer.jobs.job import Job, digest_of
 from peer.jobs.records import JobFolders, JobRecord, KnownJob
+from peer.jobs.solo import encoded
 from peer.net.transport import Offload
 from peer.status.jobs import ID_DIGITS, JobRow
 
@@ -24,11 +26,12 @@ def with_post(record: JobRecord, **changes: object) -> JobRecord:
 class JobBook:
     """All jobs that this device has seen. `changed` is set after each change. Methods raise `StoreError`."""
 
-    def __init__(self, folders: JobFolders, offload: Offload) -> None:
+    def __init__(self, folders: JobFolders, own: PeerId, offload: Offload) -> None:
         self.folders = folders
         self.changed = trio.Event()  # the service replaces it
         self.num_events = 0  # that have gone into the site's record since the start
-        self.jobs = {known.job.id: _restarted(known) for known in folders.known_jobs()}
+        self.jobs = {known.job.id: _restarted(known, own) for known in folders.known_jobs()}
+        self._own = own
         self._offload = offload
         self._writing = trio.Lock()
 
@@ -44,7 +47,7 @@ class JobBook:
             record = await self._offload(self.folders.record, job.id.hex())
             record = record or JobRecord(replace(row, name=self._free_name(job)))
             await self._offload(self.folders.write_job, job)
-            await self._save(_restarted(KnownJob(job, record)))
+            await self._save(_restarted(KnownJob(job, record), self._own))
 
     def _free_name(self, job: Job) -> str:
         """Some file systems ignore the case of a name."""
@@ -73,7 +76,12 @@ class JobBook:
         self.changed.set()
 
 
-def _restarted(known: KnownJob) -> KnownJob:
-    """A site's packages and settings may have changed while its daemon was stopped."""
-    is_ready = known.record.post.stage == "ready"
-    return known._replace(record=with_post(known.record, stage="approved")) if is_ready else known
+def _restarted(known: KnownJob, own: PeerId) -> KnownJob:
+    """A site's packages and settings may have changed while its daemon was stopped.
+
+    So may the file of its metrics, because an update can add fields.
+    """
+    record = known.record
+    if record.post.metrics and own in record.metrics:
+        record = with_post(record, metrics=digest_of(encoded(record.metrics[own])))
+    return known._replace(record=with_post(record, stage="approved") if record.post.stage == "ready" else record)

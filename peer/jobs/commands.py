@@ -28,6 +28,7 @@ from peer.net.transport import Offload
 from peer.quoting import listed
 from peer.status.jobs import JobRow, SiteList, SiteRow
 from peer.status.metrics import MetricsTable
+from peer.status.progress import JobProgress
 from peer.store.content_folder import as_store_errors
 
 log = structlog.get_logger()
@@ -36,7 +37,7 @@ log = structlog.get_logger()
 class JobCommands:
     """The commands of a site in the swarm `swarm_id`. `exclusive(work)` runs between two steps of the service.
 
-    `missing(job, view)` returns the sites that a job waits for.
+    `missing(job, view)` returns the sites that a job waits for, and `progress(id)` the figures of its sites.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class JobCommands:
         offload: Offload,
         exclusive: Callable[[Callable[[QueueView], Awaitable[Job]]], Awaitable[JobRow]],
         missing: Callable[[QueuedJob, QueueView], set[PeerId]],
+        progress: Callable[[bytes], JobProgress],
     ) -> None:
         self._swarm_id = swarm_id
         self._board = board
@@ -58,8 +60,10 @@ class JobCommands:
         self._offload = offload
         self._exclusive = exclusive
         self._missing = missing
+        self._progress = progress
         self.handlers: dict[Call[Any, Any], Callable[[Any], Awaitable[Any]]] = {
             calls.JOB_SITES: self._sites,
+            calls.JOB_PROGRESS: self._progress_of,
             calls.SUBMIT: lambda request: exclusive(partial(self._submit, request)),
             calls.APPROVE: partial(self._on_job, self._approve),
             calls.DECLINE: partial(self._on_job, self._decline),
@@ -84,6 +88,9 @@ class JobCommands:
             return known.job
 
         return await self._exclusive(work)
+
+    async def _progress_of(self, request: JobRequest) -> JobProgress:
+        return self._progress(bytes.fromhex(request.id))
 
     async def _end_wait(self, _: Empty) -> WaitEnded:
         """End the wait of the running job, or else that of the oldest one."""
@@ -189,6 +196,7 @@ class JobCommands:
         self._files.withdraw_result(known.job)
         await self._offload(job_folder.remove, self._book.folder_of(known.job))
         await self._book.change(known.job, _removed, "removed")
+        await self._offload(self._book.folders.remove_progress, known.record.row.id)
         log.info("job_removed", job=known.name)
 
 

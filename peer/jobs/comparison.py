@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from peer.status.jobs import JobRow
-from peer.status.metrics import MEAN, Column, columns_of
+from peer.status.metrics import MEAN, SIZE, UNWEIGHTED, Column, columns_of
 
 MODES = {"": "together", "alone": "alone", "measure": "only measured"}
 NOT_COMPARED = ("--alone", "--method", "--sites", "--min-sites")  # options that do not change a site's own training
@@ -30,19 +30,22 @@ class Comparison:
     def __init__(self, jobs: Sequence[JobRow]) -> None:
         self.jobs = side_by_side([job for job in jobs if job.metrics.columns or job.metrics.has_further])
         self.columns: list[Column] = columns_of([site for job in self.jobs for site in job.metrics.sites])
+        self._has_sizes = any(job.metrics.has_sizes for job in self.jobs)
 
     @property
     def head(self) -> list[str]:
-        return ["site", "job", "kind", *(column.title for column in self.columns), ""]
+        return ["site", "job", "kind", *(column.title for column in self.columns), *[SIZE] * self._has_sizes, ""]
 
     def lines(self) -> Iterator[ComparedLine]:
         """Yield the means of all jobs, and then the lines of each site."""
         for job in self.jobs:
             if job.metrics.has_mean:
-                yield ComparedLine(MEAN, job, [job.metrics.mean_cell(column) for column in self.columns], "")
+                cells = [job.metrics.mean_cell(column) for column in self.columns]
+                yield ComparedLine(MEAN, job, cells + [UNWEIGHTED] * self._has_sizes, "")
         places = [(site, job) for job in self.jobs for site in job.metrics.sites]
         for site, job in sorted(places, key=lambda place: (place[0].is_external, place[0].name, place[0].peer)):
-            yield ComparedLine(site.label, job, [column.cell(site) for column in self.columns], site.remark)
+            cells = [column.cell(site) for column in self.columns]
+            yield ComparedLine(site.label, job, cells + [site.size] * self._has_sizes, site.remark)
 
 
 def side_by_side(jobs: Sequence[JobRow]) -> list[JobRow]:

@@ -6,10 +6,12 @@ import signal
 from collections.abc import Iterable
 from pathlib import Path
 
+import click
+
 from peer.core.jobs.posts import MAX_MESSAGE, MAX_NAME, MAX_PLACES, JobFailure, Place
 from peer.errors import Cause
 from peer.jobs.code import Code
-from peer.train.failures import LACKS_GUARD, TracebackEntry, tracebacks_in
+from peer.train.failures import EXIT_CODE, LACKS_GUARD, TracebackEntry, tracebacks_in
 from peer.train.out_of_memory import OUT_OF_MEMORY
 
 
@@ -37,6 +39,17 @@ def failure_of(
         signal=cause.signal if cause.signal in list(signal.Signals) else 0,
         message=error.encode(errors="replace")[:MAX_MESSAGE].decode(errors="ignore") if shares else "",
     )
+
+
+def lacks_traceback(cause: Cause, output: Iterable[str]) -> bool:
+    """Return whether a script has ended with a signal or an exit code, and only its output can say why."""
+    return bool(cause.signal or cause.kind.startswith(EXIT_CODE)) and not any(tracebacks_in(output))
+
+
+def end_of(errors: bytes) -> str:
+    """Return as much of the end of standard error as a post has room for, without colours."""
+    text = click.unstyle(errors.decode(errors="replace")).strip()
+    return text.encode()[-MAX_MESSAGE:].decode(errors="ignore")
 
 
 def _type_in(last_line: str, code: Code) -> str:

@@ -4,6 +4,7 @@ DIR/jobs/NAME/              the job's own device (`peer.jobs.folder`)
 DIR/job-record.jsonl        a line for each approval, start and end
 state/jobs/known/ID.job     the description
 state/jobs/known/ID.record  a `JobRecord`; it outlasts `job remove`
+state/jobs/known/ID.curves  a `JobProgress`
 state/jobs/files/           the content store of the jobs in the queue
 state/jobs/outbox/          the files of a job that is being submitted
 state/jobs/approved-code    the last archive that the operator has approved
@@ -25,6 +26,7 @@ from peer.core.messages import PeerId, decoded_in_threads
 from peer.errors import ConfigError
 from peer.jobs.job import Job, read_job
 from peer.status.jobs import JobRow
+from peer.status.progress import JobProgress
 from peer.store.content_folder import as_store_errors, make_private
 from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, flush_to_disk
@@ -106,6 +108,16 @@ class JobFolders:
 
     def write_record(self, record: JobRecord) -> None:
         write_record(self.known / f"{record.row.id}.record", record)
+
+    def progress(self, job_id: str) -> JobProgress:
+        return read_record(self.known / f"{job_id}.curves", JobProgress) or JobProgress()
+
+    def write_progress(self, job_id: str, progress: JobProgress) -> None:
+        write_record(self.known / f"{job_id}.curves", progress)
+
+    def remove_progress(self, job_id: str) -> None:
+        with as_store_errors(self.known):
+            (self.known / f"{job_id}.curves").unlink(missing_ok=True)
 
     @contextlib.contextmanager
     def in_outbox(self, job: Job, contents: Sequence[bytes]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Builds the report that compares jobs: one figure with their scores and curves, and a table."""
+"""Builds the report that compares jobs: their scores, their curves, and tables."""
 
 from collections.abc import Sequence
 from html import escape
@@ -8,42 +8,57 @@ from typing import NamedTuple
 from peer.evaluation.metrics import format_metric
 from peer.jobs import averages
 from peer.jobs.comparison import Comparison, side_by_side
-from peer.status.history import Point, finite
-from peer.status.jobs import FILES_HEAD, LIST_HEAD, JobRow, differing_arguments
-from peer.versions.report.charts import XY, Score, SvgChart, score_rows, span
+from peer.status.history import finite
+from peer.status.job_columns import difference_columns, has_both_scores, score_columns
+from peer.status.jobs import JobRow
+from peer.versions.report.charts import Score, score_rows
 from peer.versions.report.html import document, table
 from peer.versions.report.metrics import metrics_notes
-from peer.versions.report.plots import MIN_ROUNDS
-
-UNKNOWN = "-"
-COLOURS = ("#0f8f88", "#d9730d", "#3d7fe0", "#c0459a", "#6b9a1f", "#8a63d2", "#d1453b", "#9c7a4a", "#1ba3c6", "#7c8792")
-"""They can be seen on a light and on a dark page."""
+from peer.versions.report.site_curves import COLOURS, Curve, SiteCurves, colour_key, curves_figure, sites_figure
 
 
 class ComparedJob(NamedTuple):
-    """A job with its time in words, and this device's history up to its version."""
+    """A job with its time in words, and the curves that this device has of it."""
 
     row: JobRow
     time: str
-    points: Sequence[Point] = ()
+    curves: SiteCurves = SiteCurves()
     files: str = ""  # those that differ from the other jobs'
-
-    @property
-    def curve(self) -> list[XY]:
-        """The metric at this site. That of all sites lags, so it would misrepresent a short job."""
-        values = ((point.round, finite(point.accuracy)) for point in self.points)
-        return [(round, value) for round, value in values if value is not None]
 
 
 def jobs_html(title: str, jobs: Sequence[ComparedJob], mean_over: str = "") -> str:
     """Return the page. With `mean_over`, it averages each search over that key. Raises `ConfigError`."""
     by_id = {job.row.id: job for job in jobs}
-    scored = [by_id[row.id] for row in side_by_side([job.row for job in jobs]) if finite(row.score) is not None]
-    colours = {job.row.id: colour for job, colour in zip(scored, cycle(COLOURS))}
-    figure = _figure(scored, colours) if scored else "<p>No job has a score on this device, so there is no figure.</p>"
-    means = _means(jobs, mean_over) if mean_over else ""
-    sections = f"<h2>Scores</h2>{figure}{means}{_metrics(jobs, colours)}<h2>Jobs</h2>{_table(jobs, colours)}"
-    return document(title, f"<h1>{escape(title)}</h1>{sections}")
+    ordered = [by_id[row.id] for row in side_by_side([job.row for job in jobs])]
+    scored = [job for job in ordered if finite(job.row.score) is not None]
+    drawn = (job for job in ordered if job in scored or job.curves.points)
+    colours = {job.row.id: colour for job, colour in zip(drawn, cycle(COLOURS))}
+    sections = [
+        f"<h1>{escape(title)}</h1><h2>Scores</h2>",
+        _figure(scored, colours) if scored else "<p>No job has a score on this device yet.</p>",
+        _means(jobs, mean_over) if mean_over else "",
+        _curves(ordered, colours),
+        _metrics(jobs, colours),
+        f"<h2>Jobs</h2>{_table(jobs, colours)}",
+    ]
+    return document(title, "".join(sections))
+
+
+def _curves(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    """Draw the mean of each job. A job that trains, or the only one, also gets the lines of its sites."""
+    known = [job for job in jobs if job.curves.points]
+    means = [Curve(job.row.name, colours[job.row.id], job.curves.metric, job.curves.mean()) for job in known]
+    caption = (
+        "Each line is the plain mean of a job's sites during training, so it can end at another value than the score."
+    )
+    if len(known) < len(jobs):
+        caption += " A job has none if it has not begun, has --alone or --measure, or must not publish its figures."
+    parts = [curves_figure(means, caption) if len(jobs) > 1 else ""]
+    for job in jobs:
+        if job.row.state == "training" or len(jobs) == 1:
+            lines = [f"Job {job.row.name} is {job.row.state_line}.", *job.row.progress_lines]
+            parts.append(f"<p>{'<br>'.join(map(escape, lines))}</p>{sites_figure(job.curves)}")
+    return f"<h2>Curves</h2>{''.join(parts)}" if any(parts) else ""
 
 
 def _means(jobs: Sequence[ComparedJob], key: str) -> str:
@@ -65,39 +80,26 @@ def _metrics(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
 
 
 def _key(row: JobRow, colours: dict[str, str]) -> str:
-    return f'<span class="key" style="background: {colours[row.id]}"></span>' if row.id in colours else ""
+    return colour_key(colours[row.id]) if row.id in colours else ""
 
 
 def _figure(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
-    """Jobs share their axes only if they have the same metric on the same kind of rows."""
-    groups: dict[str, list[ComparedJob]] = {}
-    for job in jobs:
-        is_common = job.row.version is not None and not job.row.version.headline.is_held_out
-        groups.setdefault(job.row.metric + " on the common test set" * is_common, []).append(job)
-    panels = "".join(f'<div class="plots">{_panels(label, group, colours)}</div>' for label, group in groups.items())
-    drawn = [job for job in jobs if len(job.curve) > 1]
+    """Jobs share their axis only if they have the same metric on the same kind of rows, with the same weights."""
+    groups: dict[str, list[Score]] = {}
+    has_both = has_both_scores([job.row for job in jobs])
+    for row in (job.row for job in jobs):
+        is_common = row.version is not None and not row.version.headline.is_held_out
+        label = row.metric + " on the common test set" * is_common + ", unweighted" * (has_both and not row.score_rows)
+        groups.setdefault(label, []).append(_score(row, colours[row.id]))
+    panels = "".join(score_rows(scores, label) for label, scores in groups.items())
     notes = {
         "Dots: the score of each job's version, with its 95 % interval if it has one.": True,
         "A job with --alone or --measure has the mean of its sites instead.": any(job.row.mode for job in jobs),
         "Strokes: each site's value. Rings: those of external sites.": any(job.row.metrics.sites for job in jobs),
-        "Each metric has its own axes.": len(groups) > 1,
-        "Curves: the metric at this site during training, so they can end at another value.": bool(drawn),
-        "A job has no curve if this device has not trained it, or must not publish its figures.": drawn != jobs,
+        "Each metric has its own axis.": len(groups) > 1,
     }
     caption = " ".join(note for note, applies in notes.items() if applies)
-    return f"<figure>{panels}<figcaption>{escape(caption)}</figcaption></figure>"
-
-
-def _panels(label: str, jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
-    scores = score_rows([_score(job.row, colours[job.row.id]) for job in jobs], label)
-    drawn = [job for job in jobs if len(job.curve) > 1]
-    if not drawn:
-        return scores
-    rounds, values = zip(*(point for job in drawn for point in job.curve), strict=True)
-    chart = SvgChart((0, max(MIN_ROUNDS, *rounds)), span(values), "round", label)
-    for job in drawn:
-        chart.line(job.curve, colours[job.row.id])
-    return scores + chart.svg()
+    return f'<figure><div class="plots">{panels}</div><figcaption>{escape(caption)}</figcaption></figure>'
 
 
 def _score(row: JobRow, colour: str) -> Score:
@@ -112,12 +114,13 @@ def _score(row: JobRow, colour: str) -> Score:
 
 
 def _table(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
-    has_files = any(job.files for job in jobs)
-    head = [*LIST_HEAD, *[FILES_HEAD] * has_files]
-    rows = []
-    for job, arguments in zip(jobs, differing_arguments([job.row for job in jobs]), strict=True):
-        row = job.row
-        texts = map(escape, (row.state_line, row.figure or UNKNOWN, job.time, row.program))
-        differences = (one and f"<code>{escape(one)}</code>" for one in [arguments, *[job.files] * has_files])
-        rows.append([_key(row, colours) + escape(row.name), *texts, *differences])
-    return table(head, rows, (2, 3))
+    rows = [job.row for job in jobs]
+    numbers = {**score_columns(rows), "time": [job.time for job in jobs]}
+    texts = {"state": [row.state_line for row in rows], **numbers, "program": [row.program for row in rows]}
+    differences = difference_columns(rows, [job.files for job in jobs])
+    columns = [
+        [_key(row, colours) + escape(row.name) for row in rows],
+        *([escape(cell) for cell in cells] for cells in texts.values()),
+        *([cell and f"<code>{escape(cell)}</code>" for cell in cells] for cells in differences.values()),
+    ]
+    return table(["job", *texts, *differences], zip(*columns, strict=True), range(2, 2 + len(numbers)))

@@ -48,7 +48,10 @@ def with_version(row: JobRow, version: VersionRow | None) -> JobRow:
 
 
 def with_metrics(row: JobRow, job: Job, of_solo_sites: Mapping[PeerId, JobMetrics]) -> JobRow:
-    """Return a row with the metrics of all sites. Without a version, its score is the mean of their first metric."""
+    """Return a row with the metrics of all sites.
+
+    Without a version, its score is the mean of their first metric. Sites count by their rows there, as in a version.
+    """
     names = {site.peer: site.name for site in row.sites}
     sites = {site.peer: site for site in row.version.metrics.sites} if row.version else {}
     for peer, one in of_solo_sites.items():
@@ -60,7 +63,9 @@ def with_metrics(row: JobRow, job: Job, of_solo_sites: Mapping[PeerId, JobMetric
     remarks = [row.detail, *_remarks_on_metrics(row, table, of_solo_sites)]
     row = replace(row, metrics=table, detail="; ".join(filter(None, remarks)))
     if job.mode and (first := next(iter(table.mean.validation.items()), None)):
-        return replace(row, metric=first[0], score=first[1])
+        metric, plain_mean = first
+        score, num_rows = table.weighted_mean(metric) or (plain_mean, 0)
+        return replace(row, metric=metric, score=score, score_rows=num_rows)
     return row
 
 
@@ -178,9 +183,14 @@ class JobDescriber:
         if row.state == "waiting":
             ignored = [*(job.solo if view.is_open(job) else ()), *(site.peer for site in running)]
             has_made_way = row.started_s is not None and not posted and bool(view.lacking_sites(job))
-            return "; ".join([*_waits_of(row, ignored), *posted, *[ENDS_WAIT] * has_made_way]) or "for its turn"
+            return "; ".join([*_waits_of(row, ignored), *posted, *[ENDS_WAIT] * has_made_way]) or _last_wait(view, job)
         remarks = [*posted, *(remark for site in row.sites if (remark := _remark_on(site)))]
         return "; ".join([*remarks, *(_remarks_on_version(row.version, len(job.sites)) if row.version else ())])
+
+
+def _last_wait(view: QueueView, job: QueuedJob) -> str:
+    """Name a wait that no single site causes."""
+    return "for the sites' last reports" if view.is_trained(job) else "for its turn"
 
 
 def _remarks_on_version(version: VersionRow, num_sites: int) -> Iterator[str]:

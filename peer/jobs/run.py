@@ -1,7 +1,7 @@
 """One start of a job at a site: an ordinary `Daemon` in the job's folder, on the site's connections."""
 
 import os
-from collections.abc import Collection, Set
+from collections.abc import Callable, Collection, Set
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -35,11 +35,14 @@ from peer.monitoring.logs import logging_as_job
 from peer.net.content.protocol import ContentServer
 from peer.network import Host
 from peer.planning.checks import check_components
+from peer.status.progress import SiteProgress
 from peer.store.content_folder import memory_folder
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.worker_process import search_path
 from peer.versions.completion import RunEnd
+
+PROGRESS_S = 2.0
 
 log = structlog.get_logger()
 
@@ -52,6 +55,7 @@ class RunReport(NamedTuple):
     has_result: bool = False
     metrics: JobMetrics | None = None  # of a solo run, before the site's policy withholds any
     cause: Cause = NO_CAUSE
+    last_errors: bytes = b""  # the end of the script's standard error, if the site shares errors
 
 
 class JobRun:
@@ -62,6 +66,7 @@ class JobRun:
         self.scope = trio.CancelScope()
         self.wait = PostedWait()
         self.blocks_a_job = False  # the owner sets this while the site is ready for another job
+        self.on_progress: Callable[[Callable[[int], SiteProgress]], None] = lambda _: None  # the owner sets this too
         self._folder = folder
         self._site = site
         self._settings = settings
@@ -133,7 +138,8 @@ class JobRun:
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics, end.cause)
+        errors = self._executor.output.last_errors if self._executor else b""
+        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics, end.cause, errors)
 
     def _solo_metrics(self) -> JobMetrics | None:
         if self._metrics is None:
@@ -160,9 +166,11 @@ class JobRun:
                 self._daemon = daemon
                 daemon.node.links.add_addresses("bootstrap", self._addresses)
                 nursery.start_soon(self._follow_waits, daemon)
+                nursery.start_soon(self._follow_progress, daemon)
                 if isinstance(self._executor, ScriptExecutor):
                     nursery.start_soon(self._executor.limit_last_lines, lambda: self.blocks_a_job)
                 end = await (self._run_solo if self._own in self.job.solo else self._run_together)(daemon, nursery)
+                self._report_progress(daemon)
                 nursery.cancel_scope.cancel()
         return end
 
@@ -174,6 +182,16 @@ class JobRun:
                 wait = daemon.current.supervisor().progress.wait
                 self.wait.note(wait.reason, public_words(wait), trio.current_time())
             await trio.sleep(LOOK_S)
+
+    async def _follow_progress(self, daemon: Daemon) -> None:
+        while True:
+            await trio.sleep(PROGRESS_S)
+            self._report_progress(daemon)
+
+    def _report_progress(self, daemon: Daemon) -> None:
+        """The approval of a solo run covers no loss and no score before its end."""
+        if daemon.reporting.progress().round:  # otherwise it may still have to load its checkpoint
+            self.on_progress(partial(daemon.reporter.progress, has_figures=self._own in self.job.together))
 
     async def _run_together(self, daemon: Daemon, nursery: trio.Nursery) -> RunEnd:
         nursery.start_soon(fail_if_model_differs, daemon, self.job)
@@ -206,4 +224,5 @@ class JobRun:
         kind = partial(ScriptExecutor, script=command, folder=folder)
         executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment |= variables
+        executor.output.splits_errors = self._settings.jobs.shares_errors and not job.swarm.privacy.is_on
         return executor

@@ -7,8 +7,6 @@
 Each step of the service reads the whole queue again, so a restart needs no other code than a start.
 """
 
-import contextlib
-import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -23,20 +21,20 @@ from peer.core.jobs.posts import JobPost, SitePost, mark_of
 from peer.core.jobs.queue import UNFINISHED, QueuedJob, QueueView, Scheduler
 from peer.core.marks import marks_of
 from peer.core.messages import PeerId
-from peer.core.timers import Backoff
 from peer.daemon import Daemon
-from peer.errors import ConfigError, MurmurationError, NetError, first_error
-from peer.jobs import folder as job_folder
+from peer.errors import ConfigError, MurmurationError
+from peer.jobs.background import BackgroundWork, Work
 from peer.jobs.board import JobBoard
 from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import WHY_ASKED, Accounts
 from peer.jobs.commands import JobCommands
 from peer.jobs.files import JobFiles
 from peer.jobs.folder import PEER_FILE
+from peer.jobs.following import JobFollower
 from peer.jobs.job import MAX_JOB_BYTES, Job, read_job
-from peer.jobs.records import STATE, JobFolders, JobRecord
-from peer.jobs.results import version_row
-from peer.jobs.rows import LEFT_QUEUE, JobDescriber, first_row, with_metrics, with_version
+from peer.jobs.outcomes import record_outcome, record_rows
+from peer.jobs.records import STATE, JobFolders
+from peer.jobs.rows import first_row
 from peer.jobs.run import JobRun
 from peer.jobs.steps import JobSteps
 from peer.status.failures import QUEUEING
@@ -48,12 +46,8 @@ from peer.system.process_family import end_families
 
 LOOK_S = 1.0  # pauses, bans and settings change without an event
 PAUSE_S = 0.05  # between two steps, so that a burst of changes stays cheap
-RETRY = Backoff(base_s=1.0, cap_s=60.0)
 UNREADABLE = JobPost(stage="declined", outcome="failed", reason="it cannot read the job; it may need an update")
 SETTINGS_TOPIC, APPROVAL_TOPIC, RELEASE_TOPIC = "settings of jobs", "approval", "unused budget"
-
-Work = Callable[[], Awaitable[object]]
-"""A step for one job. It is repeated later if it raises an error or returns False."""
 
 log = structlog.get_logger()
 
@@ -74,17 +68,16 @@ class JobService:
         self._swarm_id = site.node.membership.config.swarm
         folders = JobFolders(parts.peer)
         self._board = JobBoard(site.node, site.state, site.admission.policy)
-        self._book = JobBook(folders, self._offload)
+        self._book = JobBook(folders, self._board.own, self._offload)
         self._files = JobFiles(parts, folders.files)
         self._steps = JobSteps(self._board.own, self._book, self._files, lambda: self._settings, self._offload)
         self._scheduler = Scheduler()
         self._run: JobRun | None = None
         self._unreadable: set[bytes] = set()
         self._decided: dict[bytes, object] = {}  # the inputs of each job's last automatic decision
-        self._working: set[bytes] = set()
-        self._retries: dict[bytes, tuple[int, float]] = {}  # the failures of a job's work, and its next try
+        self._work = BackgroundWork(parts, lambda: self._book.changed.set())
+        self._follower = JobFollower(parts, self._files.transport, self._book, self._running)
         self._stepping = trio.Lock()
-        self._nursery: trio.Nursery | None = None
         self.commands = JobCommands(
             self._swarm_id,
             self._board,
@@ -94,13 +87,17 @@ class JobService:
             self._offload,
             self._exclusive,
             self._missing,
+            self._follower.progress,
         )
+
+    def _running(self) -> bytes | None:
+        return self._run.job.id if self._run else None
 
     def _missing(self, job: QueuedJob, view: QueueView) -> set[PeerId]:
         """Return the missing sites of a job that has begun here."""
         if self._book.jobs[job.id].record.row.started_s is None:
             return set()
-        is_running = self._run is not None and self._run.job.id == job.id
+        is_running = self._running() == job.id
         return (self._run.missing_sites() if self._run and is_running else set()) or view.lacking_sites(job)
 
     def routes(self) -> Sequence[Route]:
@@ -110,7 +107,7 @@ class JobService:
         rows = (known.record.row for known in self._book.jobs.values() if not known.record.is_removed)
         newest = sorted(rows, key=lambda row: (row.state == "training", not row.has_ended, row.submitted_s))[-MAX_ROWS:]
         return tuple(
-            replace(row, sites=(), version=None, metrics=MetricsTable())
+            replace(self._follower.with_progress(row), sites=(), version=None, metrics=MetricsTable())
             for row in sorted(newest, key=lambda row: row.submitted_s)
         )
 
@@ -120,16 +117,17 @@ class JobService:
             await self._end_earlier_scripts()
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._files.transport.run)
+                nursery.start_soon(self._follower.run)
                 if self._site.pauses is not None:
                     await nursery.start(self._site.pauses.follow_conditions)
                 await self._board.confirmed()
-                self._nursery = nursery
+                self._work.nursery = nursery
                 try:
                     await self._follow()
                 finally:
                     self.is_stopping = True
         finally:
-            self._nursery = None
+            self._work.nursery = None
             self._files.close()
 
     async def _end_earlier_scripts(self) -> None:
@@ -156,12 +154,12 @@ class JobService:
 
     async def _exclusive(self, work: Callable[[QueueView], Awaitable[Job]]) -> JobRow:
         """Run a command, and return the row of its job after the next step."""
-        while self._nursery is None:  # noqa: ASYNC110  only in the first seconds of a daemon
+        while self._work.nursery is None:  # noqa: ASYNC110  only in the first seconds of a daemon
             await trio.sleep(PAUSE_S)
         async with self._stepping:
             self._board.refresh()
             job = await work(self._view())
-            self._retries.pop(job.id, None)
+            self._work.retries.pop(job.id, None)
             await self._step()
         return self._book.jobs[job.id].record.row
 
@@ -193,7 +191,7 @@ class JobService:
 
     def _view(self) -> QueueView:
         settings, pauses = self._settings, self._site.pauses
-        running = self._run.job.id if self._run else None
+        running = self._running()
         own = SitePost(
             trains=settings.train.enabled and not settings.train.measure_only,
             only_measures=settings.train.enabled and settings.train.measure_only,
@@ -223,9 +221,9 @@ class JobService:
         self._notices.end(SETTINGS_TOPIC)
         train = replace(read.train, enabled=self._settings.train.enabled)
         self._settings = replace(self._settings, jobs=read.jobs, data=read.data, flower=read.flower, train=train)
-        self._retries.clear()
+        self._work.retries.clear()
         for job in self._view().jobs:
-            if self._run is None or job.id != self._run.job.id:
+            if job.id != self._running():
                 await self._steps.check_again(self._book.jobs[job.id].job)
 
     # New jobs ---------------------------------------------------------------------------------------------------------
@@ -233,7 +231,7 @@ class JobService:
     def _find_new_jobs(self) -> None:
         for job_id, (author, _) in self._board.entries().items():
             if job_id not in self._book.jobs and job_id not in self._unreadable:
-                self._start_work(job_id, partial(self._fetch_job, job_id, author))
+                self._work.start(job_id, partial(self._fetch_job, job_id, author))
 
     async def _fetch_job(self, job_id: bytes, author: PeerId) -> None:
         path = await self._files.fetch(job_id, MAX_JOB_BYTES, self._board.holders_of(job_id, author))
@@ -267,7 +265,7 @@ class JobService:
         """Settle the jobs that have ended here, and show what is left."""
         budget, limit = self._steps.budget, self._settings.train.max_epsilon
         accounts = await self._offload(budget.accounts) or Accounts()
-        for job_id in (accounts.unproven_starts.keys() & self._book.jobs.keys()) - self._working:
+        for job_id in (accounts.unproven_starts.keys() & self._book.jobs.keys()) - self._work.working:
             if not self._is_open(job_id):
                 await self._steps.settle(self._book.jobs[job_id].job)
         self.epsilon_left = await self._offload(budget.left, limit) if limit else None
@@ -292,11 +290,11 @@ class JobService:
 
     def _start_steps(self, view: QueueView) -> None:
         """Jobs become ready one by one, oldest first, so that they also run in that order."""
-        has_turn = self._working.issubset(self._book.jobs)
+        has_turn = self._work.working.issubset(self._book.jobs)
         for job in view.jobs:
             if (work := self._work_for(job, view, may_check=has_turn)) is not None:
-                self._start_work(job.id, work)
-            has_turn &= job.id not in self._working or job.post_of(view.own).stage not in ("", "approved")
+                self._work.start(job.id, work)
+            has_turn &= job.id not in self._work.working or job.post_of(view.own).stage not in ("", "approved")
 
     def _work_for(self, queued: QueuedJob, view: QueueView, *, may_check: bool) -> Work | None:
         job, record = self._book.jobs[queued.id]
@@ -316,41 +314,18 @@ class JobService:
             return partial(self._steps.fetch_metrics, job, view.metrics(queued), holders)
         return None
 
-    def _start_work(self, job_id: bytes, work: Work) -> None:
-        assert self._nursery is not None
-        _, due_at = self._retries.get(job_id, (0, -math.inf))
-        if job_id not in self._working and trio.current_time() >= due_at:
-            self._working.add(job_id)
-            self._nursery.start_soon(self._do, job_id, work)
-
-    async def _do(self, job_id: bytes, work: Work) -> None:
-        try:
-            is_done = await work() is not False
-        except Exception as group:  # boundary: no job may end the site's daemon
-            error, is_done = first_error(group), False
-            if isinstance(error, Exception) and not isinstance(error, NetError):  # members are often offline
-                log.warning("job_step_failed", job=job_id.hex(), error=str(error))
-                self._notices.fail(QUEUEING, error, job_id)
-        finally:
-            self._working.remove(job_id)
-        failures, _ = self._retries.pop(job_id, (0, 0.0))
-        if is_done:
-            self._notices.recover(QUEUEING, job_id)
-        else:
-            self._retries[job_id] = (failures + 1, trio.current_time() + RETRY.delay(failures, self._site.parts.rng))
-        self._book.changed.set()
-
     # The running job --------------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
         view, run = self._view(), self._run
         self._scheduler.step(view, trio.current_time(), is_finishing=run is not None and run.is_finishing)
         wanted = self._scheduler.running
-        if run is None and wanted is not None and wanted not in self._working:
+        if run is None and wanted is not None and wanted not in self._work.working:
             job = self._book.jobs[wanted].job
             run = self._new_run(job, self._book.folder_of(job), self._site, self._settings)
-            self._start_work(wanted, partial(self._run_job, run))
-            self._run = run = run if wanted in self._working else None
+            run.on_progress = partial(self._follower.note_own, job)
+            self._work.start(wanted, partial(self._run_job, run))
+            self._run = run = run if wanted in self._work.working else None
         if run is None:
             return
         if run.job.id != wanted:
@@ -392,37 +367,9 @@ class JobService:
         """Save each job's outcome and row."""
         view = self._view()
         for queued in view.jobs:
-            if queued.id not in self._working:
-                await self._record_outcome(queued, view)
-        view = self._view()
-        names = {mark_of(job.id): self._book.jobs[job.id].name for job in view.jobs}
-        describer = JobDescriber(view, self._board.name_of, names)
-        queue = {job.id: job for job in view.jobs}
-        for job, record in list(self._book.jobs.values()):
-            change = partial(_described, describer, job, queue[job.id]) if job.id in queue else _without_entry
-            if not record.is_removed and change(record) != record:
-                await self._book.change(job, change)
-
-    async def _record_outcome(self, queued: QueuedJob, view: QueueView) -> None:
-        job, record = self._book.jobs[queued.id]
-        before, post = queued.post_of(view.own), view.own_post(queued)
-        if post == before or record.is_removed:
-            return
-        has_ended = bool(post.outcome) and post.outcome != before.outcome
-        version = record.row.version
-        if has_ended:
-            folder = self._book.folder_of(job)
-            with contextlib.suppress(MurmurationError):  # a folder that is too large must not keep a job from ending
-                await self._offload(job_folder.trim, folder, job)
-            version = await self._offload(version_row, folder / STATE) if post.result else None
-            log.info("job_ended", job=record.row.name, outcome=post.outcome)
-
-        def ended(newest: JobRecord) -> JobRecord:
-            return (
-                replace(newest, post=post, row=with_version(newest.row, version)) if newest.post == before else newest
-            )
-
-        await self._book.change(job, ended, "ended" * has_ended, outcome=post.outcome)
+            if queued.id not in self._work.working:
+                await record_outcome(self._book, queued, view, self._offload)
+        await record_rows(self._book, self._view(), self._board.name_of)
 
     def _note_approvals(self, view: QueueView) -> None:
         names = [self._book.jobs[job.id].name for job in view.jobs if job.post_of(view.own).stage == "unapproved"]
@@ -431,18 +378,6 @@ class JobService:
             self._notices.say(APPROVAL_TOPIC, says, f"Read the first one: `murmuration job approve {names[0]}`")
         else:
             self._notices.end(APPROVAL_TOPIC)
-
-
-def _described(describer: JobDescriber, job: Job, queued: QueuedJob, record: JobRecord) -> JobRecord:
-    return replace(record, row=with_metrics(describer.row(queued, record.row), job, record.metrics))
-
-
-def _without_entry(record: JobRecord) -> JobRecord:
-    """The queue does not wait for a member that has no part in a job, so that member may never learn the outcome."""
-    if record.row.has_ended:
-        return record
-    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False, trains_here=False)
-    return replace(record, row=row, is_removed=not row.gets_model)
 
 
 async def _any_of(events: Sequence[trio.Event]) -> None:

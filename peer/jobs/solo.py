@@ -20,7 +20,7 @@ from peer.errors import TrainerError
 from peer.jobs.ending import LOOK_S
 from peer.jobs.job import Job
 from peer.jobs.results import saved_versions, version_row
-from peer.status.site_metrics import values_in
+from peer.status.site_metrics import rows_in, values_in
 from peer.status.waiting import Wait
 from peer.store.pooled import read_pooled
 from peer.train.client.version_requests import WriteModel
@@ -64,7 +64,7 @@ async def measure_first_weights(daemon: Daemon) -> tuple[RunEnd, SiteMetrics | N
         await trio.sleep(LOOK_S)
     written = await supervisor.call(WriteModel())
     found = await daemon.versions.metrics.measured(supervisor, written.path)
-    metrics = SiteMetrics(0, NO_MODEL, found.validation, found.test, found.failure)
+    metrics = SiteMetrics(0, NO_MODEL, found.validation, found.test, found.failure, rows=found.rows)
     if found.failure == "crash":
         return RunEnd("failure", progress.last_error, progress.last_cause), None
     await supervisor.run.note_judged()
@@ -83,8 +83,9 @@ def metrics_of_version(job: Job, state: Path, own: PeerId, measured: SiteMetrics
     found = posted.metrics if posted else SiteMetrics(version.number, version.model)
     if job.mode != "alone":
         return found if posted else None
-    validation = dict(found.validation) | dict(values_in(saved.figures(version).get(own)))
-    return SiteMetrics(0, NO_MODEL, tuple(validation.items()), found.test, found.failure)
+    signed = saved.figures(version).get(own)
+    validation = dict(found.validation) | dict(values_in(signed))
+    return SiteMetrics(0, NO_MODEL, tuple(validation.items()), found.test, found.failure, rows=rows_in(signed))
 
 
 def result_of(job: Job, state: Path, metrics: SiteMetrics, own: PeerId) -> JobMetrics:

@@ -63,12 +63,14 @@ from peer.status.history import finite
 from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
+from peer.status.progress import Progress, TimeLeft
 from peer.status.prometheus import DaemonMetrics
 from peer.status.recent_rounds import RoundRow
 from peer.status.versions import VersionStatus
 from peer.status.waiting import Wait, Waiting
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor, GradientHealth
+from peer.train.client.script_executor import ScriptExecutor
 from peer.train.team.task_files import consent_needed
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
@@ -201,6 +203,7 @@ class StatusReporter:
         self._pauses = pauses
         self._dht: Dht | None = discovery.dht if discovery is not None and peer.discovery.dht else None
         self._started = trio.current_time()
+        self._time_left = TimeLeft()
         self._num_mixed = 0
         self._num_by_deadline = 0
         self._num_held_back = 0
@@ -239,6 +242,27 @@ class StatusReporter:
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
             self._note_protection()
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
+
+    async def watch_pace(self) -> None:
+        """Keep the estimate of the remaining time up to date, until cancelled."""
+        while True:
+            self._time_left.note(self.progress().share_done, trio.current_time())
+            await trio.sleep(LOOK_S)
+
+    def progress(self) -> Progress:
+        """Return how far this device is in its training, without a loss and a score."""
+        found = Progress(
+            round=self._round,
+            total_rounds=self._swarm.rounds.total,
+            remaining_s=None if self._progress.state == "done" else self._time_left.seconds,
+            metric=self.metric,
+        )
+        script = self._executor
+        if not isinstance(script, ScriptExecutor) or (position := script.position) is None:
+            return found
+        steps = min(script.steps, position.length or script.steps)
+        epoch, total = (round(one / position.epoch_steps, 2) for one in (steps, position.length))
+        return msgspec.structs.replace(found, epoch=epoch, total_epochs=total)
 
     def _note_protection(self) -> None:
         learning, exchange, mixed = self._learning, self._exchange, self._progress.mixed
@@ -343,15 +367,19 @@ class StatusReporter:
         saved = self._progress.saved_round
         return None if saved is None else saved // self._gossip_steps
 
+    @property
+    def _round(self) -> int:
+        return (self._learning.round if self._learning is not None else 0) or self._saved_round or 0
+
     def figures(self) -> Figures:
         """Return the part of the status that describes the training."""
         progress = self._progress
         opened, trained = progress.opened, progress.trained
         return Figures(
             state="waiting" if self._held_back else progress.state,
-            round=(self._learning.round if self._learning is not None else 0) or self._saved_round or 0,
+            round=self._round,
             metric=progress.metric,
-            accuracy_local=trained.accuracy if trained is not None else None,
+            accuracy_local=None if trained is None or trained.repeats_accuracy else trained.accuracy,
             accuracy_mixed=self._accuracy_mixed(progress),
             has_common_test=opened is None or opened.has_common_test,
             common=None if self._common.num_apart or self.is_apart else self._common.newest,
@@ -368,7 +396,7 @@ class StatusReporter:
     def status(self) -> Status:
         now = trio.current_time()
         node, progress, figures = self._node, self._progress, self.figures()
-        held_back = self._held_back
+        held_back, place = self._held_back, self.progress()
         wait = held_back or progress.wait
         neighbours = self._neighbours(now, progress)
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
@@ -389,9 +417,12 @@ class StatusReporter:
             held_back=bool(held_back),
             not_judged=self._pauses.unknown if self._pauses is not None else (),
             round=figures.round,
-            total_rounds=self._swarm.rounds.total,
+            total_rounds=place.total_rounds,
+            epoch=place.epoch,
+            total_epochs=place.total_epochs,
+            remaining_s=place.remaining_s,
             metric=figures.metric,
-            accuracy_local=figures.accuracy_local,
+            accuracy_local=progress.trained.accuracy if progress.trained is not None else None,
             accuracy_mixed=figures.accuracy_mixed,
             measured_round=self._learning.measured_round if isinstance(self._learning, ModestLearning) else None,
             is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),

@@ -32,7 +32,7 @@ class Figures(NamedTuple):
     state: State
     round: int
     metric: str
-    accuracy_local: float | None
+    accuracy_local: float | None  # only if the newest round has measured it
     accuracy_mixed: float | None
     has_common_test: bool
     common: CommonStatus | None

@@ -149,6 +149,7 @@ class WeightsAndBiases(Tracker):
             group=run.project,
             config=dict(run.settings),
             resume="allow",
+            reinit="create_new",  # the sites of a job are several runs of one process
             # This process does not train, so its code, output and load would mislead.
             settings=wandb.Settings(
                 console="off",

@@ -19,6 +19,7 @@ from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.quoting import short_id
 from peer.status.jobs import JobRow
+from peer.status.progress import Progress
 from peer.status.recent_rounds import RoundRow
 from peer.status.versions import VersionRow, VersionStatus
 
@@ -202,6 +203,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     not_judged: tuple[str, ...] = ()  # conditions of `[when]` that this system cannot check; they are ignored
     round: int = 0
     total_rounds: int = 0  # 0: unlimited
+    epoch: float | None = None  # that a script has finished, with a fraction
+    total_epochs: float = 0.0  # that the script has stated so far; 0: unknown
+    remaining_s: float | None = None  # an estimate, until the end of the rounds or the epochs
     metric: str = ACCURACY  # the metric in the `accuracy` fields; only accuracy itself must be 0..1
     accuracy_local: float | None = None  # after local steps, before mixing; see `method.evaluate_local_every`
     accuracy_mixed: float | None = None  # None: before the first exchange
@@ -255,6 +259,17 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     epsilon_left: float | None = None  # for further jobs, if the site has a limit
     is_job: bool = False  # this is the folder of a job, whose members are those of its site
     http: str = ""  # where the loopback HTTP listens, "" when it is off
+
+
+def progress_of(status: Status) -> Progress:
+    """Return how far a device is in its training."""
+    return Progress(
+        round=status.round,
+        total_rounds=status.total_rounds,
+        epoch=status.epoch,
+        total_epochs=status.total_epochs,
+        remaining_s=status.remaining_s,
+    )
 
 
 def resting_version(status: Status) -> VersionRow | None:

@@ -9,15 +9,16 @@ from typing import Literal
 import msgspec
 
 from peer.core.jobs.posts import Mode
+from peer.core.messages import PeerId
 from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
 from peer.status.metrics import MetricsTable
+from peer.status.progress import JobProgress, Progress
 from peer.status.versions import VersionRow
 from peer.status.waiting import ENDS_WAIT
 
 MAX_ROWS = 30  # in the status
-LIST_HEAD = ("job", "state", "score", "time", "program", "arguments that differ")
-FILES_HEAD = "files that differ"
+MAX_PROGRESS_LINES = 8
 OVER = "--over"
 IN_SEARCH = re.compile(r"(?P<search>.+)\+\d+of(?P<size>\d+)")
 ID_DIGITS = 6  # they distinguish jobs of one name
@@ -61,6 +62,14 @@ class JobSiteRow(msgspec.Struct, frozen=True, kw_only=True):
     failure: FailureRow | None = None
 
 
+class SitePlace(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a training site is."""
+
+    peer: str
+    name: str
+    newest: Progress
+
+
 class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     """One job, as this device knows it."""
 
@@ -89,6 +98,19 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = ""  # with "alone" or "measure", the job has no version, and its score is the mean of the sites
     code: str = ""  # SHA-256 of its files, hex
     metrics: MetricsTable = MetricsTable()  # of all sites, also of those that only measure
+    progress: tuple[SitePlace, ...] = ()  # of the sites that train now; no record on the disk has it
+
+    def with_progress(self, known: JobProgress) -> JobRow:
+        """Return it with the newest figures of the sites that train now."""
+        found = ((site, known.sites.get(PeerId(site.peer))) for site in self.sites if site.state == "training")
+        places = (SitePlace(peer=site.peer, name=site.name, newest=one.newest) for site, one in found if one)
+        return msgspec.structs.replace(self, progress=tuple(place for place in places if place.newest.round))
+
+    @property
+    def progress_lines(self) -> list[str]:
+        """A line for each training site. Of many sites, only the slowest ones have one."""
+        slowest = sorted(self.progress, key=lambda site: site.newest.share_done or 0.0)[:MAX_PROGRESS_LINES]
+        return [f"{site.name}: {site.newest.in_words()}" for site in self.progress if site in slowest]
 
     @property
     def given_name(self) -> str:
@@ -143,7 +165,8 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         if self.score is None:
             return ""
         rows = f" on {self.score_rows:,} rows" if self.score_rows else ""
-        return f"{self.metric} {format_metric(self.metric, self.score)}{rows}"
+        median = " at the median site" * (self.version is not None and self.version.headline.is_median)
+        return f"{self.metric} {format_metric(self.metric, self.score)}{rows}{median}"
 
     @property
     def arguments(self) -> list[str]:
@@ -152,7 +175,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         groups: list[list[str]] = []
         for word in (*self.command[start:], *self.options):
             last = groups[-1] if groups else [""]
-            if len(last) == 1 and _is_option(last[0]) and "=" not in last[0] and not _is_option(word):
+            if len(last) == 1 and is_option(last[0]) and "=" not in last[0] and not is_option(word):
                 last.append(word)
             else:
                 groups.append([word])
@@ -207,22 +230,6 @@ def queue_line(jobs: Sequence[JobRow]) -> str:
     return "; ".join([", and ".join(filter(None, parts)) or "all jobs have ended", *held_up[:1]])
 
 
-def differing_arguments(jobs: Sequence[JobRow]) -> list[str]:
-    """Return each job's arguments, without those that all jobs with its program have at the same place."""
-    texts = []
-    by_program: dict[str, list[list[str]]] = {}
-    for job in jobs:
-        by_program.setdefault(job.program, []).append(job.arguments)
-    for job in jobs:
-        alike = by_program[job.program]
-        kept = [one for place, one in enumerate(job.arguments) if not all(_has(other, one, place) for other in alike)]
-        texts.append(" ".join(kept))
-    return texts
-
-
-def _has(arguments: Sequence[str], argument: str, place: int) -> bool:
-    return argument in (arguments if _is_option(argument) else arguments[place : place + 1])
-
-
-def _is_option(word: str) -> bool:
+def is_option(word: str) -> bool:
+    """Return whether a word of a command is an option, and no negative number."""
     return word.startswith("-") and word.lstrip("-")[:1].isalpha()

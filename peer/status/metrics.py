@@ -20,6 +20,7 @@ FAILURES: dict[Failure, str] = {
     "model": "it has another model",
 }
 MEAN, NOT_FINITE, UNKNOWN = "mean", "NaN", "-"
+SIZE, UNWEIGHTED = "rows", "unweighted"  # the title of the sizes, and the cell of a mean there
 
 
 class MetricsRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,6 +32,7 @@ class MetricsRow(msgspec.Struct, frozen=True, kw_only=True):
     test: dict[str, float | None] = {}
     is_external: bool = False  # the site only measures, and is not in the mean
     failure: Failure = ""
+    rows: int = 0  # behind `validation`; 0: unknown, because a script counts none
 
     @property
     def label(self) -> str:
@@ -39,6 +41,10 @@ class MetricsRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def remark(self) -> str:
         return FAILURES.get(self.failure, "")
+
+    @property
+    def size(self) -> str:
+        return f"{self.rows:,}" if self.rows else UNKNOWN
 
     def values(self, rows: Rows) -> dict[str, float | None]:
         return self.test if rows == "test" else self.validation
@@ -87,21 +93,36 @@ class MetricsTable(msgspec.Struct, frozen=True, kw_only=True):
         is_partial = 0 < num_known < len(counted)
         return column.cell(self.mean) + f" ({num_known} of {len(counted)} sites)" * is_partial
 
-    def lines(self) -> Iterator[tuple[str, list[str], str]]:
-        """Yield the label, the cells and the remark of each site, and of the mean before the external sites."""
+    @property
+    def has_sizes(self) -> bool:
+        return any(site.rows for site in self.sites)
+
+    def weighted_mean(self, metric: str) -> tuple[float, int] | None:
+        """Return the mean over all rows with their number, if each site with this metric has counted them."""
+        found = ((site.validation.get(metric), site.rows) for site in self.sites if not site.is_external)
+        known = [(value, rows) for value, rows in found if value is not None]
+        if not known or not all(rows for _, rows in known):
+            return None
+        values, sizes = zip(*known, strict=True)
+        return statistics.fmean(values, sizes), sum(sizes)
+
+    def lines(self) -> Iterator[tuple[str, list[str], str, str]]:
+        """Yield the label, the cells, the size and the remark of each site. The mean precedes the external sites."""
         columns = self.columns
         inner = [site for site in self.sites if not site.is_external]
         for site in self.sites:
-            yield site.label, [column.cell(site) for column in columns], site.remark
+            yield site.label, [column.cell(site) for column in columns], site.size, site.remark
             if self.has_mean and site is inner[-1]:
-                yield MEAN, [self.mean_cell(column) for column in columns], ""
+                yield MEAN, [self.mean_cell(column) for column in columns], UNWEIGHTED, ""
 
     def in_words(self, max_sites: int) -> list[str]:
         """Return a line for each site and for the mean. With more than `max_sites`, name only the mean."""
         titles = [column.title for column in self.columns]
         lines = []
-        for label, cells, remark in self.lines():
+        for label, cells, size, remark in self.lines():
             figures = ", ".join(f"{title} {cell}" for title, cell in zip(titles, cells, strict=True) if cell != UNKNOWN)
+            if figures and self.has_sizes and size != UNKNOWN:
+                figures += f" ({size})" if size == UNWEIGHTED else f" on {size} rows"
             if label == MEAN or len(self.sites) <= max_sites:
                 lines.append(f"{label}: {'; '.join(filter(None, [figures, remark])) or 'no figures'}")
         return lines + ["`murmuration report` has those of each site"] * (len(self.sites) > max_sites)

@@ -38,6 +38,13 @@ def outage_note(outages: Iterable[Outage], length: float, names: Mapping[int, st
     return f"Of {_epoch(length)} epochs, training has lacked {'; '.join(parts)}. {NEW_RUN}" if parts else ""
 
 
+def short_outages(outages: Iterable[Outage], length: float, unit: str, names: Mapping[int, str]) -> list[str]:
+    """Return a few words for each site that a run has lacked. `unit` is that of the run's `length`."""
+    spans = spans_by_site(outages, length, least=0.0)
+    missed = {site: sum(last - first for first, last in spans[site]) for site in spans}
+    return sorted(f"{_epoch(amount)} {unit} without {names.get(site, UNKNOWN)}" for site, amount in missed.items())
+
+
 def lost_note(names: Iterable[str]) -> str:
     """Return the sentences about needed sites that have not returned."""
     return f"Training has gone on without {listed(sorted(names))}. {NEW_RUN}"

@@ -18,10 +18,15 @@ def values_in(figures: SiteFigures | None) -> Values:
     return tuple(values.items())
 
 
+def rows_in(figures: SiteFigures | None) -> int:
+    """Return the rows behind `values_in`, or 0."""
+    return figures.main.rows if figures and figures.main else 0
+
+
 def metrics_row(peer: str, name: str, signed: SiteFigures | None, posted: SiteMetrics | None) -> MetricsRow:
     """Return a site's row. A signed figure wins, because it has chosen the version and appears elsewhere too."""
     if posted is None:
-        return MetricsRow(peer=peer, name=name, validation=_finite(values_in(signed)))
+        return MetricsRow(peer=peer, name=name, validation=_finite(values_in(signed)), rows=rows_in(signed))
     return MetricsRow(
         peer=peer,
         name=name,
@@ -29,6 +34,7 @@ def metrics_row(peer: str, name: str, signed: SiteFigures | None, posted: SiteMe
         test=_finite(posted.test),
         is_external=posted.is_external,
         failure=posted.failure,
+        rows=rows_in(signed) or posted.rows,
     )
 
 

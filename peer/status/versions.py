@@ -50,6 +50,7 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
     is_present: bool = True  # False: it was offline or paused at the merge
     has_signed: bool = True  # its evaluation
     epsilon: float | None = None  # that it has spent; until it has signed, the swarm's ε, if there is one
+    steps: int = 0  # its local steps in a job; 0: unknown or hidden
 
     @property
     def spent(self) -> str:
@@ -99,6 +100,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     script_notes: tuple[str, ...] = ()  # the flaws that the sites' scripts have found, each with its remedy
     metrics: MetricsTable = MetricsTable()  # all metrics of each site
     continues: int | None = None  # the version whose model its script's run began with; 0: a run without a version
+    disturbances: tuple[str, ...] = ()  # the repeats and outages of a job, each in a few words
 
     @property
     def headline(self) -> VersionRow:

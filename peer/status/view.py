@@ -14,11 +14,13 @@ from peer.status.device import (
     State,
     Status,
     describe_common_metric,
+    progress_of,
     resting_version,
     round_time_line,
 )
 from peer.status.history import OutageSpan, Point, finite, outage_spans
-from peer.status.jobs import JobRow, JobState, differing_arguments, queue_line
+from peer.status.job_columns import differing_arguments, has_both_scores
+from peer.status.jobs import JobRow, JobState, queue_line
 from peer.status.lead import PageLead, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
@@ -47,7 +49,9 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     state: JobState
     detail: str  # the state with its cause; "": there is no cause
+    progress: tuple[str, ...]  # of each training site
     score: str
+    unweighted_score: str  # only if other jobs have scores that count each row
     time_s: float | None
     program: str
     arguments: str  # that differ from those of the other jobs
@@ -71,6 +75,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     is_paused: bool = False  # by the user
     round: int = 0
     total_rounds: int = 0  # 0: unlimited
+    outlook: str = ""  # a script's epoch, and the remaining time
     cares: tuple[Finding, ...] = ()  # current problems and notices
     members: tuple[PeerRow, ...] = ()  # this device first
     num_members: int = 0  # all known members, also those that are not listed
@@ -127,6 +132,7 @@ def view_of(
         is_paused=is_paused,
         round=status.round,
         total_rounds=status.total_rounds,
+        outlook=progress_of(status).outlook,
         cares=tuple(finding for finding in findings if finding.level == "problem" or finding.topic in noticed),
         members=tuple(shown),
         num_members=len(members),
@@ -146,12 +152,15 @@ def view_of(
 
 
 def _job_lines(jobs: Sequence[JobRow], now_s: float) -> tuple[JobLine, ...]:
+    has_both = has_both_scores(jobs)
     return tuple(
         JobLine(
             name=job.name,
             state=job.state,
             detail=job.detail and job.state_line,
-            score=job.figure,
+            progress=tuple(job.progress_lines),
+            score=job.figure if job.score_rows or not has_both else "",
+            unweighted_score=job.figure if has_both and not job.score_rows else "",
             time_s=job.time_s(now_s),
             program=job.program,
             arguments=arguments,

@@ -25,6 +25,7 @@ BY_SIGNAL = 128  # shells and launchers add a signal's number to this exit code
 
 GUARD = 'if __name__ == "__main__":'
 NO_GUARD = f"each worker process of the script runs it again; put its top-level code under `{GUARD}`"
+EXIT_CODE = "exit code"  # begins the kind of such a cause
 LACKS_GUARD = Cause("no guard for __main__")
 WORKER_TRAINS = f"a worker process has run the script's top level up to a training step; it needs `{GUARD}`"
 _WORKER_STARTS_WORKERS = "An attempt has been made to start a new process before the"  # Python's words
@@ -84,7 +85,7 @@ def describe_exit(returncode: int) -> str:
 def cause_of_exit(returncode: int) -> Cause:
     """Return the facts that `describe_exit` names."""
     number = -returncode if returncode < 0 else returncode - BY_SIGNAL
-    return Cause(f"exit code {returncode}" if returncode >= 0 else "", signal=max(number, 0))
+    return Cause(f"{EXIT_CODE} {returncode}" if returncode >= 0 else "", signal=max(number, 0))
 
 
 def describe_error(error: BaseException) -> str:

@@ -33,6 +33,7 @@ from peer.status.outages import (
     missed_rounds_note,
     outage_note,
     repeat_notes,
+    short_outages,
 )
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
@@ -263,7 +264,7 @@ class SavedVersions:
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
         flaws += [(one.name or short_id(one.peer), figures[one.peer].statistics_flaw) for one in sites]
         outages, epochs = _outages_in(figures)
-        rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])
+        rounds = _rounds_in(figures)
         names = _names_by_mark(version)
         with advising(is_job=self._is_job):  # a site and its commands read a job's versions too
             if rounds:
@@ -407,6 +408,7 @@ class SavedVersions:
         interval = overall and overall.interval
         ranked = overall.ranked if overall else None
         most_epsilon = _epsilon_of_swarm(version)
+        steps = self.steps(version) if self._is_job else {}  # other swarms can have a long lineage
         sites = []
         for one in sorted(version.contributors, key=lambda one: one.name):
             site = figures.get(one.peer, SiteFigures())
@@ -421,6 +423,7 @@ class SavedVersions:
                     is_present=one.is_present,
                     has_signed=one.peer in figures,
                     epsilon=site.privacy.epsilon if site.privacy else most_epsilon,
+                    steps=steps.get(one.peer, 0),
                 )
             )
         return VersionRow(
@@ -450,6 +453,7 @@ class SavedVersions:
             script_notes=self._script_notes(version),
             metrics=self._metrics(version),
             continues=self._continued(version),
+            disturbances=_disturbances(version, figures) if self._is_job else (),
         )
 
     def _metrics(self, version: Version) -> MetricsTable:
@@ -464,6 +468,22 @@ class SavedVersions:
             for peer, name in names.items()
         ]
         return metrics_table(rows, has_further=bool(posted))
+
+
+def _disturbances(version: Version, figures: Mapping[PeerId, SiteFigures]) -> tuple[str, ...]:
+    outages, epochs = _outages_in(figures)
+    rounds = _rounds_in(figures)
+    counts = {
+        "repeated": max((one.course.repeated_epochs for one in figures.values() if one.course), default=0),
+        "skipped": max((one.missed_epochs for one in figures.values()), default=0),
+    }
+    lacked = short_outages(outages, rounds or epochs, "rounds" if rounds else "epochs", _names_by_mark(version))
+    return (*lacked, *(f"{count:.3g} epochs {verb}" for verb, count in counts.items() if count))
+
+
+def _rounds_in(figures: Mapping[PeerId, SiteFigures]) -> int:
+    """Return the rounds that the courses count, or 0 if they count a script's epochs."""
+    return median_high([one.rounds for one in figures.values() if one.course] or [0])
 
 
 def _outages_in(figures: Mapping[PeerId, SiteFigures]) -> tuple[list[Outage], float]:

@@ -11,7 +11,7 @@ from peer.core.versions.metrics import SiteMetrics
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.status.site_metrics import values_in
+from peer.status.site_metrics import rows_in, values_in
 from peer.train.client.version_requests import EvaluateModel, MeasuredVersion, MeasureVersion
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedMetrics
@@ -67,14 +67,18 @@ class MetricsKeeper:
             figures = (await supervisor.call(EvaluateModel(path))).figures
         except TrainerError:  # it is in the log already
             return MeasuredVersion(failure="crash")
-        return MeasuredVersion(failure="model") if figures is None else MeasuredVersion(values_in(figures))
+        if figures is None:
+            return MeasuredVersion(failure="model")
+        return MeasuredVersion(values_in(figures), rows=rows_in(figures))
 
     async def report(self, version: Version, found: MeasuredVersion) -> None:
         """Save and publish this site's metrics, as far as the swarm allows."""
         log.info("version_measured", version=version.number, validation=dict(found.validation), test=dict(found.test))
         own_id = self._board.own_id
         is_external = self._node.only_measures and own_id not in version.learned_from
-        metrics = SiteMetrics(version.number, version.model, found.validation, found.test, found.failure, is_external)
+        metrics = SiteMetrics(
+            version.number, version.model, found.validation, found.test, found.failure, is_external, found.rows
+        )
         self.newest = metrics
         await self._save(
             [SavedMetrics(own_id, self._board.survey().name_of(own_id), self._board.policy.redact(metrics))]

@@ -127,8 +127,9 @@ def test_a_stopped_daemon_and_a_failing_tracker_lose_no_round(monkeypatch, capsy
 
     monkeypatch.setattr(curves, "time", SimpleNamespace(sleep=clock.append, monotonic=lambda: 60.0 * len(clock)))
     trackers = Unreliable(2), Unreliable(0)
+    source = curves.CurveSource(curves.RunName("id", "north"), lambda _: new_rows())
     with pytest.raises(KeyboardInterrupt):
-        curves.follow(new_rows, [curves.TrackerFeed(tracker) for tracker in trackers])
+        curves.follow({source: [curves.TrackerFeed(tracker) for tracker in trackers]})
     assert trackers[0].rows == trackers[1].rows == rows
     assert len(capsys.readouterr().err.splitlines()) == 4, "each failure and each recovery"
 

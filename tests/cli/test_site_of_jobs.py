@@ -14,8 +14,9 @@ from peer.jobs.records import JobFolders, JobRecord
 from peer.jobs.report_page import ComparedJob, jobs_html
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.status.device import Notice
-from peer.status.history import Point
 from peer.status.jobs import MAX_ROWS, JobRow, queue_line
+from peer.status.progress import CurvePoint
+from peer.versions.report.site_curves import SiteCurves
 from tests.cli.conftest import Says
 from tests.control.a_status import a_status
 from tests.control.some_jobs import JOBS, a_job
@@ -109,11 +110,13 @@ def test_a_report_takes_the_folders_of_jobs(site: Says) -> None:
 
 
 def test_jobs_with_one_metric_share_their_axes() -> None:
-    points = [Point(at_s=0, round=round, accuracy=value) for round, value in enumerate((0.5, float("nan"), 0.9))]
+    curves = SiteCurves(
+        "accuracy", {"north": [CurvePoint(1, 0, score=0.5), CurvePoint(2, 0), CurvePoint(3, 0, score=0.9)]}
+    )
     rows = [a_job(name, state="done", metric="accuracy", score=0.9) for name in ("one", "two", "fetched")]
-    page = jobs_html("Jobs", [ComparedJob(row, "", points * (row.name != "fetched")) for row in rows])
+    page = jobs_html("Jobs", [ComparedJob(row, "", SiteCurves() if row.name == "fetched" else curves) for row in rows])
     assert (page.count("<svg"), page.count("<circle"), page.count('fill="none" stroke="#')) == (2, 3, 2)
-    assert "has no curve" in page
+    assert "A job has none" in page
     assert "nan" not in page
 
 

@@ -9,7 +9,8 @@ from peer.jobs.budget import BUDGET_FILE, JobBudget
 from peer.jobs.code import MAX_CODE_BYTES, CodeFile, pack, unpack, write_code
 from peer.jobs.consent import disclosures, is_approved_by, is_covered
 from peer.jobs.job import Attachment, read_job
-from peer.status.jobs import JobRow, differing_arguments
+from peer.status.job_columns import differing_arguments
+from peer.status.jobs import JobRow
 from peer.store.privacy_ledger import LEDGER_FILE
 from tests.jobs.examples import CODE, NORTH, SOUTH, TABLE, WEST, job_of
 from topology.registry import ComponentSpec

@@ -68,7 +68,7 @@ def test_a_job_alone_follows_the_same_job_together():
 def test_names_of_sites_and_metrics_stay_text_in_the_reports():
     table = metrics_table([site(MARKUP, {MARKUP: 0.5}, {MARKUP: 0.5}), site("west", {MARKUP: 0.7})])
     row = replace(job("wide", metrics=table), metric=MARKUP)
-    for page in (metrics_section(table), jobs_html("jobs", [ComparedJob(row, "1 s", [])])):
+    for page in (metrics_section(table), jobs_html("jobs", [ComparedJob(row, "1 s")])):
         assert "test &lt;script&gt;" in page
         assert MARKUP not in page
 

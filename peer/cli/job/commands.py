@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from peer.cli.job.differences import differing_files
+from peer.cli.job.news import JobNews
 from peer.cli.job.output import only_json
 from peer.cli.job.site import ARRIVAL_S, LOOK_S, Site
 from peer.cli.job_view import detail_lines, show_lines, show_list, with_local_error
@@ -20,7 +21,7 @@ from peer.jobs.records import JobRecord
 from peer.quoting import escape_unprintable, listed
 from peer.status.jobs import JobList, JobRow
 
-FILES_S = 60.0  # that `approve` waits for a job's files
+FILES_S = 60.0  # that `approve` waits for a job's files, and `wait` for the rest of a search
 
 
 def names_argument[F: Callable[..., None]](command: F) -> F:
@@ -56,7 +57,7 @@ def list_(folder: Path, name: str | None, mean_over: str | None, shows_all: bool
 def _list(
     site: Site, records: Sequence[JobRecord], *, as_json: bool, shows_all: bool = True, mean_over: str | None = None
 ) -> None:
-    rows = tuple(record.row for record in records)
+    rows = tuple(site.with_progress(record).row for record in records)
     if as_json:
         echo_json(JobList(jobs=rows))
     else:
@@ -71,13 +72,13 @@ def _list(
 @folder_argument
 @json_option
 def show(name: str, folder: Path, as_json: bool) -> None:
-    """Show each site's state of the job NAME, with the cause of a wait or a failure. A search gets a list."""
+    """Show each site's state of the job NAME: its progress, or why it waits or has failed. A search gets a list."""
     site = Site(folder)
     records = site.all_named(name)
     if records[0].row.search == name:
         _list(site, records, as_json=as_json)
         return
-    row = with_local_error(records[0], site.own)
+    row = with_local_error(site.with_progress(records[0]), site.own)
     if as_json:
         echo_json(row)
     else:
@@ -120,20 +121,21 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
 
 
 def _ended(site: Site, name: str, timeout_s: float) -> list[JobRecord]:
-    """Return the jobs of this name after their end, and print each change until then. Raises `DeadlineError`."""
-    deadline, shown = time.monotonic() + timeout_s, ""
+    """Return the jobs of this name after their end, and print their news until then. Raises `DeadlineError`."""
+    deadline, news = time.monotonic() + timeout_s, JobNews(site, name)
     records: list[JobRecord] = []
-    are_all = False
+    are_all, expected_until = False, math.inf
     while True:
         records = [site.newest(record) for record in records] if are_all else site.find_all(name)
         are_all = are_all or site.are_all(name, records)
-        unended = [record.row for record in records if record.row.gets_model and not record.row.has_ended]
+        unended = [record for record in records if record.row.gets_model and not record.row.has_ended]
         if are_all and not unended:
             return records
-        line = f"{unended[0].name}: {unended[0].state_line}" if unended else f"{name}: it has not arrived yet"
-        if line != shown:
-            click.echo(escape_unprintable(line), err=True)
-            shown = line
+        expected_until = math.inf if unended or not records else min(expected_until, time.monotonic() + FILES_S)
+        if time.monotonic() > expected_until:
+            found = f"only {len(records)} of the {records[0].row.search_size} jobs of search {name} have arrived"
+            raise MurmurationError(f"{found}, and these have ended; its `job submit` may have been interrupted")
+        news.show(unended)
         if time.monotonic() > deadline:
             raise DeadlineError(f"job {name} has not ended within {timeout_s:g} s")
         time.sleep(LOOK_S)

@@ -13,15 +13,22 @@ from peer.cli.terminal import PEER_FILE, command_for, peer_file_in, site_of
 from peer.errors import ConfigError
 from peer.jobs.records import JOBS, JobRecord
 from peer.jobs.report_page import ComparedJob, jobs_html
+from peer.quoting import short_id
+from peer.status.progress import CurvePoint, sendable
 from peer.system.atomic import atomic_path
 from peer.versions.ledger import SavedVersions
+from peer.versions.report.site_curves import SiteCurves
 from peer.versions.report.version_page import may_show_curve
 
 
 def is_comparison(folders: Sequence[Path]) -> bool:
-    """Return whether `folders` name jobs to compare. The folder of one job has the report of its version instead."""
+    """Return whether `folders` name jobs to compare. One job with a version has the report of that instead."""
     are_jobs = all(_is_site(folder) or _is_job(folder) for folder in folders)
-    return are_jobs and (len(folders) > 1 or _is_site(folders[0]) or not folders[0].exists())
+    return are_jobs and (len(folders) > 1 or _is_site(folders[0]) or not _has_version(folders[0]))
+
+
+def _has_version(folder: Path) -> bool:
+    return (folder / PEER_FILE).is_file() and SavedVersions.of(peer_file_in(folder)).current is not None
 
 
 def _is_site(folder: Path) -> bool:
@@ -58,12 +65,30 @@ def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path, me
 
 
 def _compared(site: Site, record: JobRecord) -> ComparedJob:
+    row = site.with_progress(record).row
+    curves = curves_of(site, record)
+    return ComparedJob(row, seconds(row.time_s(time.time())), curves if curves.points else _own_curve(site, record))
+
+
+def curves_of(site: Site, record: JobRecord) -> SiteCurves:
+    """Return the curves that the sites of a job have sent."""
+    names = {one.peer: one.name for one in record.row.sites}
+    sites = {peer: one for peer, one in site.progress(record).sites.items() if one.curve and peer in names}
+    metric = next((one.newest.metric for one in sites.values() if one.newest.metric), "score")
+    are_unique = len(set(names.values())) == len(names)
+    labels = {peer: names[peer] + f" ({short_id(peer)})" * (not are_unique) for peer in sites}
+    return SiteCurves(metric, {labels[peer]: one.curve for peer, one in sites.items()})
+
+
+def _own_curve(site: Site, record: JobRecord) -> SiteCurves:
+    """Sites send no curves with noise, but this one may show its own on a common test set."""
     row, folder = record.row, site.folder_of(record)
-    job = ComparedJob(row, seconds(row.time_s(time.time())))
     if row.version is None or not (folder / PEER_FILE).is_file():
-        return job
+        return SiteCurves()
     peer = peer_file_in(folder)
     saved = SavedVersions.of(peer)
     if saved.current is None or not may_show_curve(saved, saved.current, site.own):
-        return job
-    return job._replace(points=[point for point in history_of(peer) if point.round <= row.version.round])
+        return SiteCurves()
+    points = (point for point in history_of(peer) if point.round <= row.version.round)
+    curve = [CurvePoint(point.round, point.at_s, score=sendable(point.accuracy)) for point in points]
+    return SiteCurves(row.metric, {"this site": curve} if curve else {})

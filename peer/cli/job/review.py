@@ -167,6 +167,8 @@ def _leaving(site: Site, job: Job) -> Iterator[tuple[str, str]]:
     else:
         yield "", "Trained weights can reveal records."
     details = "with its message" if site.peer.jobs.shares_errors else "without its message"
+    if job.is_script and site.peer.jobs.shares_errors and not swarm.privacy.is_on:
+        details += " or the end of standard error"
     if swarm.privacy.is_on and not site.peer.jobs.shares_errors:
         details = "only if it is in the script's syntax or first imports"
     yield "", f"All members see the job's state here, and the type and line of a failure, {details}."

@@ -110,8 +110,8 @@ def most_important(outages: list[Outage]) -> tuple[Outage, ...]:
     return tuple(outages[-MAX_OUTAGES:])
 
 
-def spans_by_site(outages: Iterable[Outage], length: float) -> dict[int, list[Span]]:
-    """Return the epochs that each site has lacked by any report, in a run of `length` epochs."""
+def spans_by_site(outages: Iterable[Outage], length: float, least: float = FAR) -> dict[int, list[Span]]:
+    """Return the epochs that each site has lacked by any report, if they exceed the share `least` of all `length`."""
     found: dict[int, list[Span]] = {}
     for outage in sorted(outages, key=lambda one: one.first):
         last = length if outage.last is None else min(outage.last, length)
@@ -120,7 +120,7 @@ def spans_by_site(outages: Iterable[Outage], length: float) -> dict[int, list[Sp
             spans[-1] = spans[-1][0], max(spans[-1][1], last)
         else:
             spans.append((outage.first, last))
-    return {site: spans for site, spans in found.items() if _covered(spans, 0.0) > FAR * length}
+    return {site: spans for site, spans in found.items() if _covered(spans, 0.0) > least * length}
 
 
 def are_harmful(outages: Iterable[Outage], length: float) -> bool:

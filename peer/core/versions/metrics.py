@@ -28,6 +28,7 @@ class SiteMetrics(msgspec.Struct, frozen=True, array_like=True):
     test: Annotated[Values, Source.METRICS] = ()
     failure: Annotated[Failure, Source.PUBLIC] = ""
     is_external: Annotated[bool, Source.PUBLIC] = False  # the site only measures
+    rows: Annotated[Count, Source.METRICS] = 0  # behind `validation`; 0: unknown, because a script counts none
 
 
 def fitting(values: Mapping[str, float]) -> Values:

@@ -82,7 +82,7 @@ class RoundLog(Observer):
             next_round=ready.next_gossip_step // gossip_steps,
             **({"model_replaced": True} if ready.catches_up else {}),
             loss=round(written.loss, 4) if math.isfinite(written.loss) else None,  # NaN if training diverged
-            accuracy_local=round(written.accuracy, 4),
+            accuracy_local=None if written.repeats_accuracy else round(written.accuracy, 4),
             accuracy_mixed=round(mixed.accuracy, 4),
             metric=self._progress.metric,
             **self._progress.auc_field,

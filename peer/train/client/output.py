@@ -8,6 +8,7 @@ from peer.train.client.notices import NoticeHook
 MAX_LINE_BYTES = 2000
 LINES_PER_S = 20.0
 BURST_LINES = 200.0
+ERROR_BYTES = 4096
 KEPT_LINES = 2000  # enough for the tracebacks of eight ranks under Lightning, because the first one has the cause
 
 
@@ -25,34 +26,40 @@ class OutputSplitter:
         self.fed_at: float | None = None  # the time of the newest output
         self.kept: deque[str] = deque(maxlen=KEPT_LINES)
         self.watch: Callable[[str], None] = lambda _: None  # gets the dropped lines too
+        self.splits_errors = False  # set it before a script starts; the two streams can then overtake each other
+        self.last_errors = b""  # the end of standard error, if it is split off
         self._on_line = on_line
-        self._unfinished = bytearray()
+        self._unfinished = {False: bytearray(), True: bytearray()}  # by `is_error`
         self._allowance = BURST_LINES
 
-    def feed(self, data: bytes, now: float) -> None:
+    def feed(self, data: bytes, now: float, *, is_error: bool = False) -> None:
         self._refill(now)
-        *lines, rest = data.split(b"\n")
-        for line in lines:
-            self._extend(line)
-            self._end_line()
-        self._extend(rest)
+        if is_error:
+            self.last_errors = (self.last_errors + data)[-ERROR_BYTES:]
+        unfinished = self._unfinished[is_error]
+        for number, part in enumerate(data.split(b"\n")):
+            if number:
+                self._end_line(unfinished)
+            unfinished += part[: MAX_LINE_BYTES - len(unfinished)]
 
     def finish(self) -> None:
-        """Forward a last line that has no line break."""
-        if self._unfinished:
-            self._end_line()
+        """Forward the last lines that have no line break."""
+        for unfinished in self._unfinished.values():
+            self._end_line(unfinished)
+
+    def forget(self) -> None:
+        """Drop the kept output, because a new process starts."""
+        self.kept.clear()
+        self.last_errors = b""
 
     def _refill(self, now: float) -> None:
         if self.fed_at is not None:
             self._allowance = min(BURST_LINES, self._allowance + LINES_PER_S * (now - self.fed_at))
         self.fed_at = now
 
-    def _extend(self, data: bytes) -> None:
-        self._unfinished += data[: MAX_LINE_BYTES - len(self._unfinished)]
-
-    def _end_line(self) -> None:
-        line = self._unfinished.decode("utf-8", "replace").rstrip()
-        self._unfinished.clear()
+    def _end_line(self, unfinished: bytearray) -> None:
+        line = unfinished.decode("utf-8", "replace").rstrip()
+        unfinished.clear()
         if not line:
             return
         self.kept.append(line)

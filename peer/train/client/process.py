@@ -104,7 +104,7 @@ class ProcessExecutor:
 
     async def _start(self) -> WorkerProcess:
         self.num_starts += 1
-        self.output.kept.clear()
+        self.output.forget()
         return self._adopted() or await WorkerProcess.start(self.output)
 
     def _adopted(self) -> WorkerProcess | None:

@@ -98,6 +98,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     vetoes_momentum: bool = False  # for all members
     steps_s: float | None = None  # the time of the local steps of this request; None: unknown
     saving_s: float = 0.0  # the time that this request has waited for a checkpoint
+    repeats_accuracy: bool = False  # `accuracy` was not measured on this round's model before mixing
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):

@@ -251,7 +251,7 @@ class ScriptExecutor(ProcessExecutor):
         self.num_starts += 1
         self.is_restarting = self._lacks_guard = False
         self._hang = None
-        self.output.kept.clear()
+        self.output.forget()
         self._report, self._has_final_model, self._stopped_at = protocol.ScriptReport(), False, None
         command = with_runner(self._command, self._folder)
         environment = self.environment | budget_variables(self._config)

@@ -90,6 +90,7 @@ class MeasuredVersion(msgspec.Struct, frozen=True):
     validation: Values = ()
     test: Values = ()
     failure: Failure = ""
+    rows: int = 0  # as in `SiteMetrics`
 
 
 class MeasureVersion(TrainerRequest[MeasuredVersion], frozen=True, tag=True):

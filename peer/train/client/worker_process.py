@@ -53,6 +53,7 @@ class _AdoptedProcess:
     def __init__(self, prewarmed: PrewarmedTrainer) -> None:
         self.pid = prewarmed.child.pid
         self.stdout = trio.lowlevel.FdStream(prewarmed.output)
+        self.stderr = None  # it is in `stdout`
         self._returncode: int | None = None
         self._ended = trio.Event()
         token = trio.lowlevel.current_trio_token()
@@ -75,7 +76,7 @@ async def _open_process(command: Sequence[str], variables: Mapping[str, str], **
     """Start a process in a new session, so that Ctrl-C in the terminal does not reach it."""
     streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     options["env"] = {**os.environ, **reader_variables(), **variables}
-    process: trio.Process = await trio.lowlevel.open_process(command, start_new_session=True, **streams, **options)
+    process: trio.Process = await trio.lowlevel.open_process(command, start_new_session=True, **streams | options)
     return process
 
 
@@ -149,7 +150,8 @@ class WorkerProcess:
             family = ProcessFamily(owner)
             undo.callback(family.close)
             variables = _for_script(listening.path) | dict(environment) | family.variables
-            process = await _open_process(list(script), variables, cwd=working_folder)
+            errors = subprocess.PIPE if output.splits_errors else subprocess.STDOUT
+            process = await _open_process(list(script), variables, cwd=working_folder, stderr=errors)
         return cls(process, listening, output, on_report, family)
 
     @classmethod
@@ -238,8 +240,8 @@ class WorkerProcess:
             if self._family is not None:  # only now, so that helpers such as `tee` can end by themselves
                 self._family.close()
             self._output.finish()
-            assert self._process.stdout is not None
-            await self._process.stdout.aclose()
+            for pipe in filter(None, (self._process.stdout, self._process.stderr)):
+                await pipe.aclose()
             if self._connection is not None:
                 await self._connection.aclose()
             elif self._script_socket is not None and self._script_socket.listener.fileno() >= 0:
@@ -339,11 +341,14 @@ class WorkerProcess:
         scope.relative_deadline = _DRAIN_S
 
     async def _read_output(self) -> None:
-        assert self._process.stdout is not None
+        async with self._reading, trio.open_nursery() as nursery:
+            for pipe in filter(None, (self._process.stdout, self._process.stderr)):
+                nursery.start_soon(self._read_pipe, pipe)
+
+    async def _read_pipe(self, pipe: trio.abc.ReceiveStream) -> None:
         with contextlib.suppress(trio.ClosedResourceError):
-            async with self._reading:
-                while data := await self._process.stdout.receive_some(_READ_BYTES):
-                    self._output.feed(bytes(data), trio.current_time())
+            while data := await pipe.receive_some(_READ_BYTES):
+                self._output.feed(bytes(data), trio.current_time(), is_error=pipe is self._process.stderr)
 
 
 def _stream_of(connection: socket.socket) -> trio.SocketStream:

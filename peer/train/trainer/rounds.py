@@ -247,6 +247,7 @@ class Trainer:
         self.train_once(gossip_step, site)
         round = gossip_step // self.learner.config.gossip_steps
         trained = self._write_snapshot(*self.learner.outgoing(), self._unmixed_accuracy(round))
+        trained = msgspec.structs.replace(trained, repeats_accuracy=self._unmixed is None or self._unmixed[0] != round)
         with self.saver.stops:
             saved = self.saver.settled()
         steps_s, self._steps_s = self._steps_s, 0.0

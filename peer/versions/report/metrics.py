@@ -2,7 +2,7 @@
 
 from html import escape
 
-from peer.status.metrics import NOT_FINITE, MetricsTable
+from peer.status.metrics import NOT_FINITE, SIZE, MetricsTable
 from peer.versions.report.html import table
 
 
@@ -10,10 +10,11 @@ def metrics_section(metrics: MetricsTable) -> str:
     """Return the section, or "" if the table of sites has all figures already."""
     if not metrics.has_further:
         return ""
-    columns = metrics.columns
-    head = [escape(title) for title in ("site", *(column.title for column in columns), "")]
+    has_sizes = metrics.has_sizes
+    head = [escape(title) for title in ("site", *(column.title for column in metrics.columns), *[SIZE] * has_sizes, "")]
     rows = [
-        [escape(cell) for cell in (label, *cells, remark.replace("`", ""))] for label, cells, remark in metrics.lines()
+        [escape(cell) for cell in (label, *cells, *[size] * has_sizes, remark.replace("`", ""))]
+        for label, cells, size, remark in metrics.lines()
     ]
     return f"<h2>Metrics</h2>{table(head, rows, range(1, len(head) - 1))}<p>{escape(metrics_notes([metrics]))}</p>"
 

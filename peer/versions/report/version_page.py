@@ -75,8 +75,13 @@ class VersionPage:
         self._names = {site.peer: site.name for site in self._row.sites}
         self._own_name = self._names.get(own_id, short_id(own_id))
 
-    def html(self, points: Sequence[Point], events: Sequence[MemberEvent], *, has_curve: bool = True) -> str:
-        """Return the page. `points` and `events` are this device's history. A job's fetched result has no curve."""
+    def html(
+        self, points: Sequence[Point], events: Sequence[MemberEvent], *, has_curve: bool = True, of_sites: str = ""
+    ) -> str:
+        """Return the page. `points` and `events` are this device's history. A job's fetched result has no curve.
+
+        `of_sites` is a figure with the curves that a job's sites have sent.
+        """
         title = f"{self._swarm.name}, {self._version.title}"
         sections = [
             f"<h1>{escape(title)}</h1>",
@@ -84,7 +89,9 @@ class VersionPage:
             self._sites(),
             metrics_section(self._row.metrics),
             self._gains(),
-            self._curves(points, [event for event in events if event.at_s <= self._version.made_s], has_curve),
+            self._curves(
+                points, [event for event in events if event.at_s <= self._version.made_s], has_curve, of_sites
+            ),
             self._method(),
             self._training(),
             self._settings(),
@@ -238,7 +245,7 @@ class VersionPage:
             note += " Few rows show only a large gain. “murmuration evaluate DIR FILE” compares on a larger test file."
         return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
 
-    def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent], has_curve: bool) -> str:
+    def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent], has_curve: bool, of_sites: str) -> str:
         version = self._version
         earlier = [
             one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number
@@ -255,9 +262,9 @@ class VersionPage:
         if has_curve:
             metric = self._row.metric if shown_points else ""
             plots.append(learning_curve(shown_points, metric, marks, lanes, self._own_name))
-        else:
+        elif not of_sites:
             note += _paragraph("This device had no part in the training, so it has no learning curve.")
-        return f'<h2>Curves</h2>{note}<div class="plots">{"".join(plots)}</div>{self._events(events)}'
+        return f'<h2>Curves</h2>{of_sites}{note}<div class="plots">{"".join(plots)}</div>{self._events(events)}'
 
     def _answer_plots(self) -> tuple[list[str], str]:
         """Return the plots of the model's answers, and a paragraph if the tested rows are too few for them."""
