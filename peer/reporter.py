@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from peer.config.disclosure import Disclosure
 from peer.core.sources import Source
+from peer.core.versions.metrics import MAX_NAME
 from peer.learning.gain import SoloBaselines
 from peer.monitoring.device_status import StatusReporter
 from peer.monitoring.metrics_history import LOOK_S
@@ -96,17 +97,19 @@ class MemberReporter:
     def progress(self, since: int, *, has_figures: bool) -> SiteProgress:
         """Return what a job's members may know of the training, with the points from the round `since` on.
 
-        It has a loss and a score only if `report` has them. That says nothing about rounds with other data.
+        The policy judges the present data, so it has no points of rounds with other data.
         """
-        policy, report, figures = Disclosure.for_swarm(self._current.swarm), self.report(), self._reporting.figures()
-        has_figures &= not policy.why_hidden
-        has_loss = has_figures and report.loss is not None
-        has_score = has_figures and (report.accuracy, report.held_out) != (None, None)
+        policy, figures = Disclosure.for_swarm(self._current.swarm), self._reporting.figures()
+        has_figures = has_figures and not policy.why_hidden
+        held_out = policy.shareable(self._current.supervisor().progress.own_accuracy)
+        has_loss = has_figures and self.report().loss is not None
+        has_score = has_figures and (figures.has_common_test or held_out is not None)
 
         def allowed(loss: float | None, score: float | None) -> dict[str, float | None]:
             return {"loss": sendable(loss) if has_loss else None, "score": sendable(score) if has_score else None}
 
-        newest = replace(self._reporting.progress(), **allowed(figures.loss, figures.accuracy_mixed))
+        metric = figures.metric[:MAX_NAME] if has_score else ""
+        newest = replace(self._reporting.progress(), metric=metric, **allowed(figures.loss, figures.accuracy_mixed))
         first = max(1, min(since, newest.round))
         points = [one for one in self._history.points if one.round >= first and one.samples == figures.samples]
         curve = [CurvePoint(one.round, one.at_s, **allowed(one.loss, one.accuracy)) for one in points]

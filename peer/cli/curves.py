@@ -105,6 +105,7 @@ def _own_source(folder: Path, peer: PeerFile) -> CurveSource:
 def _sites_of_job(folder: Path, job: JobRecord) -> list[CurveSource]:
     """Return a run for each training site of a job that has not begun at this device."""
     from peer.cli.job.site import Site
+    from peer.cli.job_progress import progress_at
     from peer.config.disclosure import Disclosure
     from peer.status.history import Point
 
@@ -114,7 +115,7 @@ def _sites_of_job(folder: Path, job: JobRecord) -> list[CurveSource]:
         raise ConfigError(f"{folder}: the sites of this job send no curves; run this command at a site that trains")
 
     def rows(peer: str, _since: int) -> list[CurveRow]:
-        found = site.progress(job).sites.get(PeerId(peer), SiteProgress())
+        found = progress_at(site.peer, job).sites.get(PeerId(peer), SiteProgress())
         points = [Point(at_s=one.at_s, round=one.round, accuracy=one.score, loss=one.loss) for one in found.curve]
         return _rows_of(points, found.newest.metric)
 

@@ -76,9 +76,9 @@ def record_of_resting_job(folder: Path, peer: PeerFile) -> JobRecord | None:
 
 def show_resting_job(record: JobRecord, folder: Path, peer: PeerFile, *, as_json: bool) -> None:
     """Print the status of a job that has no daemon now."""
-    from peer.cli.job.site import Site
+    from peer.cli.job_progress import with_progress
 
-    record = Site(site_of(folder)).with_progress(record)
+    record = with_progress(read_peer_file(site_of(folder) / PEER_FILE), record)
     status = resting_status(record, peer)
     if as_json:
         echo_json(status)

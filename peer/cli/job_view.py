@@ -16,7 +16,7 @@ from peer.cli.formatting import UNKNOWN, seconds
 from peer.jobs import averages
 from peer.jobs.comparison import Comparison
 from peer.quoting import escape_unprintable
-from peer.status.job_columns import difference_columns, score_columns
+from peer.status.job_columns import Columns, difference_columns, score_columns
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def show_list(
 
     To fit a screen, it leaves out the sites first, and then the oldest jobs that do not train.
     """
-    columns = {
+    columns: Columns = {
         "job": [row.name for row in rows],
         "state": [row.state for row in rows],
         **score_columns(rows),

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from peer.core.jobs.posts import MAX_MESSAGE, MAX_NAME, MAX_PLACES, JobFailure, Place
 from peer.errors import Cause
@@ -41,15 +42,16 @@ def failure_of(
     )
 
 
-def lacks_traceback(cause: Cause, output: Iterable[str]) -> bool:
-    """Return whether a script has ended with a signal or an exit code, and only its output can say why."""
-    return bool(cause.signal or cause.kind.startswith(EXIT_CODE)) and not any(tracebacks_in(output))
+def with_errors(failure: JobFailure, output: Iterable[str], errors: bytes, *, has_noise: bool) -> JobFailure:
+    """Return a shared failure whose message is the end of standard error, if the script has left no traceback.
 
-
-def end_of(errors: bytes) -> str:
-    """Return as much of the end of standard error as a post has room for, without colours."""
-    text = click.unstyle(errors.decode(errors="replace")).strip()
-    return text.encode()[-MAX_MESSAGE:].decode(errors="ignore")
+    With noise, such a failure has no message, because that would quote the script's last line of output.
+    """
+    if not (failure.signal or failure.kind.startswith(EXIT_CODE)) or any(tracebacks_in(output)):
+        return failure
+    plain = click.unstyle(errors.decode(errors="replace")).strip()
+    end = plain.encode()[-MAX_MESSAGE:].decode(errors="ignore")
+    return replace(failure, message="" if has_noise else end or failure.message)
 
 
 def _type_in(last_line: str, code: Code) -> str:

@@ -25,7 +25,7 @@ from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code
 from peer.jobs.consent import hides_metrics, is_approved_by, why_not_exact
-from peer.jobs.failures import end_of, failure_of, lacks_traceback
+from peer.jobs.failures import failure_of, with_errors
 from peer.jobs.files import JobFiles
 from peer.jobs.job import Job, digest_of
 from peer.jobs.opening import harmless_part
@@ -234,13 +234,9 @@ class JobSteps:
         folder = self._book.folder_of(job)
         root = folder / CODE if job.is_script else folder
         failure = failure_of(report.error, report.cause, report.output, code, root, shares=shares)
-        if job.swarm.privacy.is_on and not shares:
-            return harmless_part(failure, job, code)
-        if shares and lacks_traceback(report.cause, report.output):
-            return replace(
-                failure, message="" if job.swarm.privacy.is_on else end_of(report.last_errors) or failure.message
-            )
-        return failure
+        if shares:
+            return with_errors(failure, report.output, report.last_errors, has_noise=job.swarm.privacy.is_on)
+        return harmless_part(failure, job, code) if job.swarm.privacy.is_on else failure
 
     async def fetch_result(self, job: Job, holders: Mapping[PeerId, JobResult]) -> None:
         """Get the result from one of its holders, in place of any other one."""

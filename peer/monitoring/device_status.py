@@ -255,7 +255,6 @@ class StatusReporter:
             round=self._round,
             total_rounds=self._swarm.rounds.total,
             remaining_s=None if self._progress.state == "done" else self._time_left.seconds,
-            metric=self.metric,
         )
         script = self._executor
         if not isinstance(script, ScriptExecutor) or (position := script.position) is None:

@@ -33,6 +33,7 @@ _JOBS = {
     "job_stopped": "This site no longer runs a job.",
     "job_failed": "A job has failed at this site.",
     "job_ended": "A job has ended at all sites.",
+    "job_progress_not_saved": "The curves of a job's sites could not be written. The job goes on.",
     "job_removed": "The operator has deleted a job's folder.",
     "job_step_failed": "A step for a job has failed. " + _RETRIED,
 }

@@ -137,8 +137,8 @@ def thinned(points: Sequence[CurvePoint]) -> tuple[CurvePoint, ...]:
     """Return at most `MAX_POINTS`, evenly spread over the rounds. The first and the last one stay."""
     if len(points) <= MAX_POINTS:
         return tuple(points)
-    num_rounds = points[-1].round + 1
-    by_place = {point.round * (MAX_POINTS // 2) // num_rounds: point for point in points[1:]}
+    gap = 2 ** (points[-1].round // (MAX_POINTS - 1)).bit_length()  # a later call then keeps the same rounds
+    by_place = {point.round // gap: point for point in points[1:]}
     return (points[0], *by_place.values())
 
 

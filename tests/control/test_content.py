@@ -259,7 +259,7 @@ async def test_each_declared_call_has_one_route() -> None:
         ["pauses", "admission", "leave", "settings", "members", "state", "content", "store", "versions"]
     )
     daemon = SimpleNamespace(**parts, current=SimpleNamespace(save=None, pace=None), page=Page(list, list))
-    daemon.host, daemon.workload = None, JobCommands(*[None] * 8)
+    daemon.host, daemon.workload = None, JobCommands(*[None] * 9)
     served = [(min(route.methods), route.path) for route in owner_routes(daemon)]
     declared = [(call.method, call.path) for call in vars(calls).values() if isinstance(call, calls.Call)]
     assert sorted([*served, ("GET", "/status")]) == sorted(declared)

@@ -11,6 +11,7 @@ from peer.cli.job.differences import differing_files
 from peer.cli.job.news import JobNews
 from peer.cli.job.output import only_json
 from peer.cli.job.site import ARRIVAL_S, LOOK_S, Site
+from peer.cli.job_progress import with_progress
 from peer.cli.job_view import detail_lines, show_lines, show_list, with_local_error
 from peer.cli.terminal import PEER_FILE, command_for, echo_json, folder_argument, is_terminal, json_option
 from peer.control import calls
@@ -57,7 +58,7 @@ def list_(folder: Path, name: str | None, mean_over: str | None, shows_all: bool
 def _list(
     site: Site, records: Sequence[JobRecord], *, as_json: bool, shows_all: bool = True, mean_over: str | None = None
 ) -> None:
-    rows = tuple(site.with_progress(record).row for record in records)
+    rows = tuple(with_progress(site.peer, record).row for record in records)
     if as_json:
         echo_json(JobList(jobs=rows))
     else:
@@ -78,7 +79,7 @@ def show(name: str, folder: Path, as_json: bool) -> None:
     if records[0].row.search == name:
         _list(site, records, as_json=as_json)
         return
-    row = with_local_error(site.with_progress(records[0]), site.own)
+    row = with_local_error(with_progress(site.peer, records[0]), site.own)
     if as_json:
         echo_json(row)
     else:

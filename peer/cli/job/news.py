@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import click
 
 from peer.cli.job.site import Site
+from peer.cli.job_progress import with_progress
 from peer.cli.job_view import news_lines
 from peer.jobs.records import JobRecord
 from peer.quoting import escape_unprintable
@@ -39,7 +40,7 @@ class JobNews:
         elif now < self._looked_at + min(LONGEST_PAUSE_S, FIRST_PAUSE_S + (now - self._shown_since) / 10):
             return
         self._looked_at = now
-        lines = news_lines(self._site.with_progress(record).row) if record else [state]
+        lines = news_lines(with_progress(self._site.peer, record).row) if record else [state]
         if lines not in (self._shown, self._shown[:1]):
             click.echo("\n".join(map(escape_unprintable, lines)), err=True)
         self._shown = lines

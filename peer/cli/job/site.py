@@ -6,17 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import click
-from msgspec.structs import replace
 
 from peer.cli.terminal import command_for, name_of, peer_file_in, site_of, start_command
 from peer.config.reading import read_swarm_file
-from peer.control.calls import JOB_PROGRESS, JobRequest
-from peer.control.client import NoAnswerError, RequestRefusedError
 from peer.errors import ConfigError
 from peer.identity import peer_id_of, public_key_in
 from peer.jobs.records import JobFolders, JobRecord
 from peer.quoting import escape_unprintable, listed
-from peer.status.progress import JobProgress
 from peer.store.ownership import lock_holder
 
 LOOK_S = 0.2
@@ -103,19 +99,6 @@ class Site:
 
     def newest(self, record: JobRecord) -> JobRecord:
         return self.folders.record(record.row.id) or record
-
-    def progress(self, record: JobRecord) -> JobProgress:
-        """Return the figures and the curves of a job's sites, from the daemon or else from the disk."""
-        try:
-            return JOB_PROGRESS.send(self.peer, JobRequest(id=record.row.id))
-        except NoAnswerError, RequestRefusedError:
-            return self.folders.progress(record.row.id)
-
-    def with_progress(self, record: JobRecord) -> JobRecord:
-        """Return a record whose row has the newest figures of its training sites."""
-        if record.row.state != "training":
-            return record
-        return replace(record, row=record.row.with_progress(self.progress(record)))
 
     def note_if_stopped(self) -> None:
         """Print that the records are not being updated."""
