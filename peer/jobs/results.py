@@ -26,7 +26,7 @@ from peer.store.record import write_record
 from peer.store.state_files import POOLED_FILE
 from peer.system.atomic import atomic_write
 from peer.versions.ledger import LEDGER_FILE, Ledger, Partners, SavedMetrics, SavedVersions, read_ledger
-from peer.versions.origin import recorded_features
+from peer.versions.origin import recorded_features, recorded_optimizers
 
 RESULT_FILE = "job-result"  # in the job's state folder
 MAX_RESULT_BYTES = 64 * 1024**2
@@ -44,6 +44,7 @@ class ResultFile(msgspec.Struct, frozen=True, array_like=True):
     used: frozenset[str] | None  # as in `PoolRecord`
     metrics: tuple[SavedMetrics, ...] = ()
     features: dict[str, float] | None = None  # of the method, as in `Stint`; None: unknown
+    optimizers: tuple[str, ...] = ()  # only their classes, because a rate can follow a site's data
 
 
 class Result(NamedTuple):
@@ -87,16 +88,25 @@ def local_result(job: Job, state: Path) -> Result | None:
     pooled = read_pooled(state)
     public = layout and layout.public
     features = recorded_features(saved, saved.current)
+    optimizers = recorded_optimizers(saved, saved.current)
     file = ResultFile(
-        job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used, ledger.metrics, features
+        job.id,
+        ledger.entries,
+        ledger.provisionals,
+        public,
+        pooled.results,
+        pooled.used,
+        ledger.metrics,
+        features,
+        optimizers,
     )
     return Result(msgspec.msgpack.encode(file), file, saved.current)
 
 
-def features_in_result(state: Path) -> dict[str, float] | None:
-    """Return `ResultFile.features` of a job's state folder, or None without a readable result."""
+def saved_result(state: Path) -> ResultFile | None:
+    """Return the result in a job's state folder, or None without a readable one."""
     try:
-        return msgspec.msgpack.decode((state / RESULT_FILE).read_bytes(), type=ResultFile).features
+        return msgspec.msgpack.decode((state / RESULT_FILE).read_bytes(), type=ResultFile)
     except OSError, ValueError:
         return None
 

@@ -8,7 +8,7 @@ from peer.core.jobs.queue import PATIENCE_S
 from peer.status.waiting import Wait, Waiting
 from peer.versions.until_done import QUIET_S
 
-LAST_LINES = "the end of its script's last lines"
+LAST_LINES = "the end of the script's last lines"
 
 UNPOSTED = (
     *(Wait.NEXT_ROUND, Wait.TURN, Wait.EXCHANGES, Wait.SLOWER_SCRIPTS, Wait.FIRST_NEIGHBOUR),  # in each round

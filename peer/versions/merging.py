@@ -296,16 +296,19 @@ class VersionMerge:
         return self._board.policy.redact(replace(figures, first_step=first_step, run_start=run_start))
 
     def _with_course(self, figures: SiteFigures) -> SiteFigures:
-        """Add the outages and repeats of the local script, or the outages in the ledger."""
+        """Add the epochs, outages and repeats of the local script, or the outages in the ledger."""
         if self._swarm.task.name != SCRIPT_TASK:
             return self._with_outages(figures)
         figures = self._with_needs(figures)
         course, position = self._board.own.course, self._board.own.position
-        if course is None or position is None or course.attempt != position.attempt:
+        if position is None:
             return figures
-        epochs = position.at(self._learning.round).steps / position.epoch_steps
+        steps = position.at(self._learning.round).steps
+        figures = replace(figures, epochs=min(steps, position.length or steps) / position.epoch_steps)
+        if course is None or course.attempt != position.attempt:
+            return figures
         shown = Course(repeats=course.repeats, outages=course.outages)
-        return replace(figures, course=shown, epochs=epochs) if shown != Course() or figures.released else figures
+        return replace(figures, course=shown) if shown != Course() or figures.released else figures
 
     def _with_needs(self, figures: SiteFigures) -> SiteFigures:
         survey, own = self._board.survey(), self._board.own.needs or Needs()

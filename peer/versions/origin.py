@@ -34,6 +34,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
     command: tuple[str, ...] = ()
     sha256: dict[str, str] = {}  # of each file, by its path
     features: dict[str, float] | None = None  # as in `Stint`, from the site that has sent the result
+    optimizers: tuple[str, ...] = ()  # their classes, from that site too
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +59,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     features: dict[str, float] = {}  # those known to be in effect, by `Feature.name`
     job: str = ""  # its name at this device
     job_id: str = ""  # hex
+    reported_optimizers: tuple[str, ...] = ()  # as in `JobFacts`
 
     @property
     def about_settings(self) -> str:
@@ -112,6 +114,7 @@ def origin_of(saved: SavedVersions, version: Version, job: JobFacts | None = Non
         features=features or {},
         job=job.name if job else "",
         job_id=job.id if job else "",
+        reported_optimizers=job.optimizers if job else (),
     )
 
 
@@ -119,6 +122,12 @@ def recorded_features(saved: SavedVersions, version: Version) -> dict[str, float
     """Return the features with which this device has trained a version's model, or None if it has not done that."""
     stints = saved.stints(maker_of(saved.log, version))
     return {name: value for one in stints for name, value in one.features.items()} if stints else None
+
+
+def recorded_optimizers(saved: SavedVersions, version: Version) -> tuple[str, ...]:
+    """Return the classes of the optimizers with which this device's script has trained a version's model."""
+    scripts = [one.script for one in saved.stints(maker_of(saved.log, version)) if one.script]
+    return tuple(dict.fromkeys(optimizer.name for script in scripts for optimizer in script.optimizers))
 
 
 def _in_effect(reported: Mapping[str, float], swarm: SwarmFile, version: Version) -> dict[str, float]:

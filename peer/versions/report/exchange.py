@@ -24,8 +24,8 @@ FEATURES = {
     "half precision": "Models were sent in half precision.",
     CHANGES: "The sites sent the change of each round, quantised to four bits.",
     "method.pieces": "Each round exchanged one piece of the model, while the training continued.",
-    "method.mean_rounds": "Each site's result was a running mean of about {:g} rounds.",
-    "method.mean_of_two": "Each site's result was the mean of its last two rounds.",
+    "method.mean_rounds": "The model that a site evaluated and contributed was a running mean over about {:g} rounds.",
+    "method.mean_of_two": "The model that a site evaluated and contributed was the mean of two consecutive rounds.",
 }
 """The sentence for each `Feature.name` that changes the result. Its value takes the place of the braces."""
 

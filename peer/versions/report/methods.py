@@ -67,7 +67,8 @@ def _program(swarm: SwarmFile, origin: Origin, own_name: str, *, is_recorded: bo
     if has_flower_app(swarm):
         return f"Each site ran a Flower app on its local data, with the strategy {swarm.task.params['flower']}."
     own = f" At {own_name}, the run began with {optimizers}." if optimizers and is_recorded else ""
-    return f"Each site ran a training script on its local data.{own}"
+    reported = f" Its optimizer was {' and '.join(origin.reported_optimizers)}." * bool(origin.reported_optimizers)
+    return f"Each site ran a training script on its local data.{own or reported}"
 
 
 def _optimizer(optimizer: OptimizerDescription) -> str:
@@ -83,7 +84,9 @@ def _steps(saved: SavedVersions, version: Version, *, has_parent: bool) -> str:
         return ""
     counts = [steps[peer] for peer in version.learned_from]
     earlier = ", including those for the earlier model" * has_parent
-    return f"Each site did {_span(counts, ',')} local steps{earlier}." if counts else ""
+    lengths = [round(one.epochs, 1) for one in saved.figures(version).values() if one.epochs]
+    epochs = f", in {_span(lengths, 'g')} epochs" if lengths and not has_parent else ""
+    return f"Each site did {_span(counts, ',')} local steps{earlier}{epochs}." if counts else ""
 
 
 def _deviations(saved: SavedVersions, version: Version) -> Iterator[str]:
@@ -97,7 +100,11 @@ def _deviations(saved: SavedVersions, version: Version) -> Iterator[str]:
 
 
 def _merge(version: Version) -> str:
-    models = "earlier models of the sites" if version.is_earlier else "the sites' models"
+    models = (
+        "the sites' models from an earlier round with a better validation score"
+        if version.is_earlier
+        else "the sites' models"
+    )
     if version.is_robust:
         return f"The final model is a merge of {models}."
     shares = [round(100 * one.share, 1) for one in version.contributors if one.share]

@@ -20,7 +20,7 @@ async def in_last_lines(world, behaviour):
     south.set("train", "hang_timeout_s", HANG_S)
     await trio.sleep(2)
     job = await north.submit("first", "1", behaviour, "south", sites=[south])
-    await until(lambda: north.row(job).detail == "south waits for the end of its script's last lines", world, job)
+    await until(lambda: north.row(job).detail == "south waits for the end of the script's last lines", world, job)
     return job
 
 
