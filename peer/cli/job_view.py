@@ -15,7 +15,7 @@ from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.jobs import averages
 from peer.jobs.comparison import Comparison
-from peer.quoting import escape_unprintable
+from peer.quoting import escape_unprintable, listed
 from peer.status.job_columns import Columns, difference_columns, score_columns
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow
 
@@ -135,7 +135,7 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     if row.metrics.has_further:
         yield from (("" if place else "metrics", line) for place, line in enumerate(row.metrics.in_words(MAX_SITES)))
-    yield "sites", f"{len(row.sites)}; {'all' if row.min_sites == len(row.sites) else row.min_sites} must take part"
+    yield "sites", _needed_sites(row)
     width = max((len(site.name) for site in row.sites), default=0)
     progress = {site.peer: site.newest.in_words() for site in row.progress}
     for site in row.sites:
@@ -144,11 +144,19 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
         yield from (("", f"{'':<{width}}  {line}") for line in more)
 
 
+def _needed_sites(row: JobRow) -> str:
+    num_inner = sum(not site.is_external for site in row.sites)
+    needed = "all must take part" if row.min_sites == num_inner else f"at least {row.min_sites} must take part"
+    external = listed([site.name for site in row.sites if site.is_external])
+    return f"{num_inner}; {needed}" + f". External, and not needed: {external}" * bool(external)
+
+
 def _site_lines(site: JobSiteRow, progress: str) -> Iterator[str]:
     if site.failure is not None:
         yield from _failure_lines(site.failure)
         return
-    state = site.state + ", offline" * (not site.is_online) + f": {progress}" * bool(progress)
+    state = "measuring" if site.is_external and site.state == "training" else site.state
+    state += ", offline" * (not site.is_online) + f": {progress}" * bool(progress)
     yield (
         state + f", waits for {site.waits_for}" * bool(site.waits_for) + f", because {site.reason}" * bool(site.reason)
     )

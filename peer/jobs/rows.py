@@ -138,6 +138,7 @@ class JobDescriber:
             name=before.name if before and site in view.gone else self._name_of(site),
             state=state,
             is_online=site in view.online or not is_open,
+            is_external=bool(job.sites) and site in job.solo,
             waits_for=self._posted_wait(job, site) or (self._site_wait(job, site, state) if is_open else ""),
             reason=post.reason if state == "declined" else "",
             failure=failure,

@@ -56,6 +56,7 @@ class JobSiteRow(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     state: SiteState
     is_online: bool = True
+    is_external: bool = False  # it only measures the model that the others train
     waits_for: str = ""  # in words
     reason: str = ""  # why its limits have declined the job
     advice: str = ""  # the details of either; only at the site itself, because they can quote records
