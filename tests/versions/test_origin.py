@@ -118,7 +118,7 @@ def test_the_paragraph_of_a_script():
     assert mentions(
         paragraph(saved_with(swarm_of(), "ab", stints)),
         "2 sites, on 400 training samples … (version 1) … At north … AdamW (base learning rate 0.001) … 20 to 60 local "
-        "steps, including … in rounds … weights of 25 to 75 % … accuracy 90.0 % in the mean of the sites",
+        "steps, including … in rounds … weights of 25 to 75 % … accuracy 90.0 % in the unweighted mean of the sites",
     )
 
 

@@ -10,7 +10,7 @@ from peer.config.toml_text import toml_value
 from peer.versions.origin import Origin
 
 MOMENTUM = "Nesterov momentum of {:.3g} acted on the mean across rounds, like a server's optimizer."
-SQUARES = "Every {:g} rounds, the sites also averaged Adam's second moments, in a coarse form."
+SQUARES = "Every {:g} rounds, the sites also averaged Adam's second moments, rounded to powers of two."
 CHANGES = "method.changes"
 FEATURES = {
     "method.max_share": "The weight of one site was at most {:.3g}.",
@@ -19,13 +19,13 @@ FEATURES = {
     "method.squares_every": SQUARES,
     HELD_SQUARES: SQUARES + " Adam got them again in each round.",
     "method.max_stretch": "Small sites did fewer steps, with up to {:g} times the learning rate.",
-    "method.max_growth": "The steps of a round could follow the speeds of the sites and their connections.",
+    "method.max_growth": "The number of steps in a round was allowed to follow the speeds of the sites and their connections.",
     "method.max_change": "A model lost weight if its change was over {:g} times the usual one.",
     "half precision": "Models were sent in half precision.",
     CHANGES: "The sites sent the change of each round, quantised to four bits.",
     "method.pieces": "Each round exchanged one piece of the model, while the training continued.",
-    "method.mean_rounds": "The model that a site evaluated and contributed was a running mean over about {:g} rounds.",
-    "method.mean_of_two": "The model that a site evaluated and contributed was the mean of two consecutive rounds.",
+    "method.mean_rounds": "Evaluation and the final merge used a running mean of the mixed models over about {:g} rounds.",
+    "method.mean_of_two": "Evaluation and the final merge used the mean of the mixed models of two consecutive rounds.",
 }
 """The sentence for each `Feature.name` that changes the result. Its value takes the place of the braces."""
 

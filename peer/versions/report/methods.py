@@ -85,7 +85,7 @@ def _steps(saved: SavedVersions, version: Version, *, has_parent: bool) -> str:
     counts = [steps[peer] for peer in version.learned_from]
     earlier = ", including those for the earlier model" * has_parent
     lengths = [round(one.epochs, 1) for one in saved.figures(version).values() if one.epochs]
-    epochs = f", in {_span(lengths, 'g')} epochs" if lengths and not has_parent else ""
+    epochs = f" over {_span(lengths, 'g')} epochs" if lengths and not has_parent else ""
     return f"Each site did {_span(counts, ',')} local steps{earlier}{epochs}." if counts else ""
 
 
@@ -119,9 +119,9 @@ def _result(row: VersionRow) -> str:
     if row.metric == "metric":  # the script has not named it
         figure = figure.replace("metric", "a score of", 1)
     if not row.rows:
-        figure += " at the median site" if row.is_median else " in the mean of the sites"
+        figure += " at the median site" if row.is_median else " in the unweighted mean of the sites"
         figure += ", on their validation sets" * row.is_held_out
-    chosen = " The same data served to choose the model." * row.is_held_out
+    chosen = " These data also served to choose the model." * row.is_held_out
     is_doubtful = row.may_be_too_high or row.continues is not None
     return f"It had {figure}.{chosen}" + " An earlier model may have trained on these data." * is_doubtful
 
@@ -132,7 +132,7 @@ def _tests(metrics: MetricsTable) -> Iterator[str]:
     means = [f"{one.metric} {metrics.mean_cell(one)}" for one in tests if one.cell(metrics.mean) != UNKNOWN]
     if means:
         where = "the sites' test sets" if metrics.has_mean else "the test set"
-        yield f"On {where}, it had {_figures(means)}{', in the mean of the sites' * metrics.has_mean}."
+        yield f"On {where}, it had {_figures(means)}{', in the unweighted mean of the sites' * metrics.has_mean}."
     for site in metrics.sites:
         columns = [one for one in metrics.columns if one.rows == ("test" if site.test else "validation")]
         if site.is_external and (
