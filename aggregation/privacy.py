@@ -21,6 +21,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher
+from cryptography.hazmat.primitives.ciphers.algorithms import AES
+from cryptography.hazmat.primitives.ciphers.modes import CTR
 from numpy.typing import NDArray
 
 from aggregation.lazy_torch import Tensor, torch
@@ -30,7 +33,9 @@ from aggregation.param_space import ParamSpace
 # B nodes, D entries of the model
 
 NOISE_PER_DISTANCE = 0.5
+GENERATOR = b"aes-box-muller"  # a part of each message's hash, because a repeat with other noise must count again
 PIECE_ENTRIES = 1 << 20
+CACHED_ENTRIES = 1 << 15  # of a piece of noise, which stays in the processor's cache
 
 
 class GaussianMechanism(NamedTuple):
@@ -48,7 +53,7 @@ class GaussianMechanism(NamedTuple):
         return [self._hide(x0_BD[row], x_BD[row], ctx.space, _public_part(ctx, row)) for row in rows]
 
     def _hide(self, x0_D: Tensor, x_D: Tensor, space: ParamSpace, public: bytes) -> bytes:
-        steps, squares = hashlib.blake2b(public, digest_size=32), []
+        steps, squares = hashlib.blake2b(public, digest_size=32, person=GENERATOR), []
         for piece in _chunks(space.trained):
             before, after = _float64(x0_D[piece]), _float64(x_D[piece])
             squares.append(float(np.square(after - before).sum()))
@@ -70,16 +75,33 @@ class GaussianMechanism(NamedTuple):
 
 def uniform(seed: bytes, count: int) -> NDArray[np.float64]:
     """Return `count` numbers in (0, 1], unpredictable without `seed`: SHAKE-256."""
-    bits: NDArray[np.uint64] = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), dtype="<u8")
-    return ((bits >> np.uint64(11)) + np.uint64(1)).astype(np.float64) * 2.0**-53
+    return _as_uniform(hashlib.shake_256(seed).digest(8 * count))
 
 
 def normal(seed: bytes, count: int) -> NDArray[np.float64]:
-    """Return `count` numbers from N(0, 1), unpredictable without `seed`: the Box-Muller transform of `uniform`."""
-    half = (count + 1) // 2
-    drawn = uniform(seed, 2 * half)
-    radius, angle = np.sqrt(-2.0 * np.log(drawn[:half])), 2.0 * np.pi * drawn[half:]
-    return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
+    """Return `count` numbers from N(0, 1), unpredictable without `seed`.
+
+    They are the Box-Muller transform of uniform numbers with 53 bits, from the keystream of AES-256 in counter mode.
+    """
+    keystream = Cipher(AES(hashlib.sha256(seed).digest()), CTR(bytes(16))).encryptor()
+    pairs = np.empty(count + count % 2)
+    zeros = memoryview(bytes(8 * min(len(pairs), CACHED_ENTRIES)))
+    for start in range(0, len(pairs), CACHED_ENTRIES):
+        piece = pairs[start : start + CACHED_ENTRIES]
+        drawn = torch.from_numpy(_as_uniform(keystream.update(zeros[: piece.nbytes]))).view(2, -1)
+        radius, angle = drawn[0].log_().mul_(-2.0).sqrt_(), drawn[1].mul_(math.tau)
+        first, second = torch.from_numpy(piece).view(2, -1)
+        torch.cos(angle, out=first).mul_(radius)
+        torch.sin(angle, out=second).mul_(radius)
+    return pairs[:count]
+
+
+def _as_uniform(random_bytes: bytes) -> NDArray[np.float64]:
+    whole = np.frombuffer(random_bytes, dtype="<u8") >> np.uint64(11)
+    numbers = whole.view(np.int64).astype(np.float64)  # processors convert signed numbers faster
+    numbers += 1.0
+    numbers *= 2.0**-53
+    return numbers
 
 
 def _public_part(ctx: Ctx, row: int) -> bytes:

@@ -118,9 +118,11 @@ class PrivateSteps:
         if self.is_overdrawn:
             return
         divisor = self.plan.sample_rate * self.plan.count
-        for parameter, total in zip(gradients, clipped_sums(list(gradients.values()), self._clip), strict=True):
-            noise = normal(budget.fresh_seed(), len(total)) * (self.plan.noise_multiplier * self._clip)
-            noisy = total + torch.from_numpy(noise).to(total)
+        sizes = [parameter.numel() for parameter in gradients]
+        noise = torch.from_numpy(normal(budget.fresh_seed(), sum(sizes))).mul_(self.plan.noise_multiplier * self._clip)
+        totals = clipped_sums(list(gradients.values()), self._clip)
+        for parameter, total, its_noise in zip(gradients, totals, noise.split(sizes), strict=True):
+            noisy = total + its_noise.to(total)
             parameter.grad = (noisy / divisor).view(parameter.shape).to(parameter.dtype)
 
     def _count_unusable(self, gradients: Sequence[Tensor]) -> None:
