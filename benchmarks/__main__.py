@@ -48,6 +48,7 @@ TOPICS = {
     ),
     "Large models": (
         Benchmark("large", SHORT, "the cost of an exchange"),
+        Benchmark("round", MEDIUM, "the stops of a GPT, beside torchft", "torchft"),
         Benchmark("busy_gpu", SHORT, "the time in which a script's loop runs"),
         Benchmark("changes", MEDIUM, "quantized deltas, beside gossip", "data"),
         Benchmark("pieces", MEDIUM, "training during the exchange", "data"),
