@@ -17,7 +17,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.vector_pool import in_pieces, release_files
+from aggregation.vector_pool import empty_like, in_pieces, release_files
 
 # B nodes, K slots, M = K + 1 with the local node first, D entries of the model, E entries of a tensor,
 # C entries of a bundle of tensors
@@ -110,23 +110,23 @@ class SharedSquares(Gossip):
         filled_B1 = self._filled(st)
         own_part_B1 = filled_B1.new_tensor([[1 - site.max_momentum] for site in ctx.sites] or [[0.0]])
         own_part_B1 = own_part_B1 * is_held_B[:, None].to(filled_B1)
+        spare_BD = empty_like(st["x"])
         for span, bundle in ctx.space.bundles:
-            shared_BC, local_BC = st.resting(SHARED)[:, span], self.local_squares(st, span)
+            shared_BC, local_BC = st.resting(SHARED)[:, span], self.local_squares(st, span, spare_BD)
             vectors = shared_BC, local_BC, st[SQUARES][:, span], st[ADDED][:, span]
             for segment in bundle.segments:
                 numbers = least_share(shared_BC[:, segment.span], local_BC[:, segment.span]), own_part_B1, filled_B1
                 for piece, kept_BC in disclosed(local_BC, segment):
                     _pass_to_adam([kept_BC, *(one[:, piece] for one in vectors)], numbers, gets_them_B)
             release_files()
-            del local_BC, vectors  # before the next ones are made
         st[MIXED_AT] = st[STEPS].where(gets_them_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
-    def local_squares(self, st: Store, span: slice) -> Tensor:
-        """Return the ŝ of the local gradients alone, for the entries `span`."""
+    def local_squares(self, st: Store, span: slice, spare_BD: Tensor | None = None) -> Tensor:
+        """Return the ŝ of the local gradients alone, for the entries `span`. It may use the memory of `spare_BD`."""
         all_BC, added_BC = st.state(SQUARES, st["x"])[:, span], st.resting(ADDED)[:, span]
         left_B1, filled_B1 = self._left_after(_steps_since_mix(st)).to(all_BC), self._filled(st)
-        local_BC = torch.empty_like(all_BC)
+        local_BC = torch.empty_like(all_BC) if spare_BD is None else spare_BD.view(-1)[: all_BC.numel()].view_as(all_BC)
         for piece in in_pieces(slice(0, all_BC.shape[1])):
             vectors = all_BC[:, piece], added_BC[:, piece], local_BC[:, piece]
             if not kernels.on_entries("local_squares", vectors, (left_B1, filled_B1, PRECISION)):

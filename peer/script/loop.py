@@ -16,6 +16,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
+from aggregation.vector_pool import empty_like
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.metrics import Function, Metrics, metrics_in
@@ -93,12 +94,13 @@ class ScriptLoop(GradientOracle):
         return float(self.sum_of_losses) / max(1, self.num_steps)
 
     def _take_model(self, x: Tensor, space: ParamSpace) -> None:
-        """Go bundle by bundle, because new memory of the model's size would cost more than the copy."""
+        """Go bundle by bundle, so that the passes stay in the cache. New memory would cost more than all of them."""
         is_kept = bool(self.num_steps) or space not in self.progress
         if space not in self.progress:
             self.progress[space] = torch.empty_like(x, dtype=torch.bfloat16)
+        spare = empty_like(x)
         for columns, bundle in space.bundles:
-            progress = -x[columns]  # a new tensor
+            progress = torch.neg(x[columns], out=spare[: bundle.width])
             progress += bundle.flatten(self._model, out=x[columns])
             for span in bundle.parameters if self.stretch > 1 else ():
                 x[columns][span].add_(progress[span], alpha=self.stretch - 1)

@@ -64,7 +64,7 @@ class ScriptSquares:
             store[ADDED].zero_()
         squares_D = store.state(SQUARES, store["x"])[0]
         for span, state in self._spans(states, space):
-            torch.mul(state.squares.reshape(-1).to(squares_D), _filled(store) / state.filled, out=squares_D[span])
+            _write_scaled(state.squares, _filled(store) / state.filled, squares_D[span].view(state.squares.shape))
             if self._learner.turns.has_pieces:
                 self._as_read[state.parameter] = state._replace(squares=state.squares.clone())
 
@@ -75,7 +75,7 @@ class ScriptSquares:
         for span, state in self._spans(self._process.optimizers.adam_states(), space):
             shared = store[SQUARES][0, span].view(state.squares.shape)
             if not self._learner.turns.has_pieces:
-                state.squares.copy_(shared * (state.filled / _filled(store)))
+                _write_scaled(shared, state.filled / _filled(store), state.squares)
             elif (read := self._as_read.pop(state.parameter, None)) and read.steps <= state.steps:
                 _replace_earlier_part(state, read, shared, read.filled / _filled(store))
         self._process.spread_squares()
@@ -84,6 +84,16 @@ class ScriptSquares:
         spans = {segment.shared_name: segment.span for segment in space.segments}
         names = {parameter: name for name, parameter in self._process.named_parameters()}
         return [(spans[names[one.parameter]], one) for one in states if names[one.parameter] in spans]
+
+
+def _write_scaled(squares: Tensor, factor: float, out: Tensor) -> None:
+    """Write `factor` times the squares to `out`, on any device. Only a narrow type needs memory in between."""
+    if out.dtype is not torch.float32:
+        out.copy_(squares * factor)
+    elif (squares.device, squares.dtype) == (out.device, out.dtype):
+        torch.mul(squares, factor, out=out)
+    else:
+        out.copy_(squares).mul_(factor)
 
 
 def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor, factor: float) -> None:

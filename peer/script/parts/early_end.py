@@ -118,7 +118,7 @@ class EarlyEnd(Part):
 def set_bounds(store: Store, progress_D: Tensor) -> None:
     """Record the end of the script."""
     store[BOUND] = store["x"] + progress_D
-    store[SIDE] = progress_D.sign().float()[None]
+    store[SIDE] = progress_D.sign().to(torch.int8)[None]
 
 
 def apply_bounds(store: Store, parameters: Sequence[slice], strength: float = 1.0) -> None:

@@ -19,12 +19,12 @@ FEATURES = {
     "method.squares_every": SQUARES,
     HELD_SQUARES: SQUARES + " Adam got them again in each round.",
     "method.max_stretch": "Small sites did fewer steps, with up to {:g} times the learning rate.",
-    "method.max_growth": "The number of steps in a round was allowed to follow the speeds of the sites and their connections.",
+    "method.max_growth": "A round's number of steps was allowed to follow the speeds of sites and connections.",
     "method.max_change": "A model lost weight if its change was over {:g} times the usual one.",
     "half precision": "Models were sent in half precision.",
     CHANGES: "The sites sent the change of each round, quantised to four bits.",
     "method.pieces": "Each round exchanged one piece of the model, while the training continued.",
-    "method.mean_rounds": "Evaluation and the final merge used a running mean of the mixed models over about {:g} rounds.",
+    "method.mean_rounds": "Evaluation and the final merge used a running mean over about {:g} mixed models.",
     "method.mean_of_two": "Evaluation and the final merge used the mean of the mixed models of two consecutive rounds.",
 }
 """The sentence for each `Feature.name` that changes the result. Its value takes the place of the braces."""
