@@ -94,7 +94,7 @@ def in_torchft(given: argparse.Namespace, model: Gpt, _optimizer: torch.optim.Op
     import torchft
     import torchft.local_sgd
 
-    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)  # type: ignore[attr-defined]  # torch's manual has it
     manager = torchft.Manager(
         torchft.ProcessGroupGloo(PATIENCE),
         model.load_state_dict,
@@ -149,7 +149,7 @@ def main() -> None:
             stops_s[max(0, number - 1) // given.steps] += resumed - trained
             loss = model(batch_of(given, generator))
             optimizer.zero_grad()
-            loss.backward()  # type: ignore[no-untyped-call]
+            loss.backward()
             optimizer.step()
             trained = now()
             training_s += trained - resumed

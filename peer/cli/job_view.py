@@ -155,7 +155,7 @@ def _site_lines(site: JobSiteRow, progress: str) -> Iterator[str]:
     if site.failure is not None:
         yield from _failure_lines(site.failure)
         return
-    state = "measuring" if site.is_external and site.state == "training" else site.state
+    state: str = "measuring" if site.is_external and site.state == "training" else site.state
     state += ", offline" * (not site.is_online) + f": {progress}" * bool(progress)
     yield (
         state + f", waits for {site.waits_for}" * bool(site.waits_for) + f", because {site.reason}" * bool(site.reason)

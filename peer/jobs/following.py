@@ -5,7 +5,7 @@ each site directly: every few seconds while it trains, and once after its end. A
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import structlog
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from peer.core.jobs.queue import UNFINISHED
 from peer.core.messages import Count, Digest, Message, PeerId
 from peer.core.timers import Backoff
-from peer.errors import MurmurationError, NetError
+from peer.errors import MurmurationError, NetError, UnsupportedProtocolError
 from peer.jobs.book import JobBook
 from peer.jobs.job import Job
 from peer.jobs.records import KnownJob
@@ -136,20 +136,27 @@ class JobFollower:
         failures = 0
         try:
             while jobs := [job for job, one in self._due() if one == site]:
-                has_answered = [await self._ask(job, site) for job in jobs]
-                failures = 0 if any(has_answered) else failures + 1
+                failures = 0 if await self._ask_for_all(jobs, site) else failures + 1
                 with trio.move_on_after(RETRY.delay(failures, self._rng) if failures else ASK_S):
                     while self._node.membership.is_alive(site):  # noqa: ASYNC110  a site that returns is asked at once
                         await trio.sleep(LOOK_S)
         finally:
             self._asked.remove(site)
 
-    async def _ask(self, job: Job, site: PeerId) -> bool:
-        with trio.move_on_after(ANSWER_S), contextlib.suppress(MurmurationError):
-            question = ProgressQuestion(job.id, self._of_site(job, site).last_round)
-            self._note(job, site, await self._answer_of(site, question))
-            return True
-        return False
+    async def _ask_for_all(self, jobs: Sequence[Job], site: PeerId) -> bool:
+        """Return whether the site has answered for any job."""
+        has_answered = False
+        for job in jobs:
+            try:
+                with trio.move_on_after(ANSWER_S):
+                    question = ProgressQuestion(job.id, self._of_site(job, site).last_round)
+                    self._note(job, site, await self._answer_of(site, question))
+                    has_answered = True
+            except UnsupportedProtocolError:  # it would close the connection after too many such questions
+                break
+            except MurmurationError:
+                continue
+        return has_answered
 
     async def _answer_of(self, site: PeerId, question: ProgressQuestion) -> SiteProgress:
         if not await self._node.links.reach(site, self._node.membership.addresses_of(site)):

@@ -82,3 +82,8 @@ def test_pieces_of_a_large_model_have_noise_of_their_own(monkeypatch):
     monkeypatch.setattr(privacy, "PIECE_ENTRIES", 100)
     moved, _ = hidden(GaussianMechanism(1.0, 1.0, KEY), torch.zeros(1, SPACE.width))
     assert not torch.equal(moved[0, :100], moved[0, 100:200])
+
+
+@pytest.mark.parametrize("count", [0, 1, privacy.CACHED_ENTRIES + 1, 3 * privacy.CACHED_ENTRIES])
+def test_no_piece_of_the_noise_repeats_another(count):
+    assert len(set(normal(b"seed", count).tolist())) == count

@@ -121,7 +121,7 @@ class PrivateSteps:
         sizes = [parameter.numel() for parameter in gradients]
         noise = torch.from_numpy(normal(budget.fresh_seed(), sum(sizes))).mul_(self.plan.noise_multiplier * self._clip)
         totals = clipped_sums(list(gradients.values()), self._clip)
-        for parameter, total, its_noise in zip(gradients, totals, noise.split(sizes), strict=True):
+        for parameter, total, its_noise in zip(gradients, totals, torch.split(noise, sizes), strict=True):
             noisy = total + its_noise.to(total)
             parameter.grad = (noisy / divisor).view(parameter.shape).to(parameter.dtype)
 
