@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from murmuration.jobs import Jobs
 from peer.cli.job.search import combinations, jobs_of_search
 from peer.config.swarm_file import swarm_id
 from peer.errors import ConfigError
@@ -86,3 +87,15 @@ def test_a_long_list_fits_a_screen_and_keeps_the_training_job(north, says):
     assert len(printed.splitlines()) <= 40
     assert mentions(printed, "job-0 … job-99 … --all also shows 83 older jobs")
     assert "job-1 " in says("job", "list", "north", "--all")
+
+
+def test_the_wait_for_an_interrupted_search_ends(north, says, monkeypatch):
+    monkeypatch.setattr("peer.cli.job.commands.FILES_S", 0.0)
+    add_search(north, num_arrived=2)
+    assert "only 2 of the 6 jobs of search grid have arrived" in says("job", "wait", "grid", "north", code=1)
+
+
+def test_python_asks_for_one_job_of_a_search(north):
+    add_search(north)
+    with pytest.raises(ConfigError, match="is a search"):
+        Jobs(north.folder).wait("grid")

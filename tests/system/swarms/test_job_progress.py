@@ -10,6 +10,7 @@ from peer.errors import NetError
 from peer.jobs.following import ProgressQuestion
 from peer.jobs.records import JobFolders
 from peer.status.history import RoundHistory
+from peer.status.job_columns import differing_training
 from peer.store.state_files import HISTORY_FILE
 from tests.jobs.sites import sites_in, until
 
@@ -92,3 +93,17 @@ async def test_a_member_without_a_part_gets_no_answer(tmp_path, autojump_clock):
                 answered.append(device)
         assert answered == [laptop]
         assert not training_sites(other)
+
+
+async def test_a_comparison_names_an_outage_and_the_steps(tmp_path, autojump_clock):
+    async with sites_in(tmp_path, "founders", "founders", "founders") as world:
+        north, _, west = world.sites
+        calm = await north.submit("calm", "20")
+        cut = await north.submit("cut", "20", min_sites=2)
+        await until(lambda: west.epochs.get("cut", 0) >= 4)
+        await west.stop()
+        await until(lambda: north.row(cut).has_ended, world, cut)
+        of_calm, of_cut = differing_training([north.row(calm), north.row(cut)])
+        assert of_calm == "120 steps at 3 sites"
+        assert of_cut.startswith("80 steps at 2 sites; ")
+        assert of_cut.endswith(" epochs without west")
