@@ -568,7 +568,11 @@ class JobSettings(Section, frozen=True, kw_only=True):
         setting("The interpreter of the jobs' scripts and Flower apps. Not set: ours.", example="env/bin/python"),
     ] = None
     shares_errors: Annotated[
-        bool, setting("Whether all members get the message of a job's error at this site. It can quote records.")
+        bool,
+        setting(
+            "Whether all members get the message of a job's error at this site, or else the end of its script's "
+            "standard error. Both can quote records."
+        ),
     ] = False
     site: Annotated[
         Path | None,

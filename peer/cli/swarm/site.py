@@ -35,7 +35,7 @@ def site_options[F: Callable[..., None]](command: F) -> F:
     share_errors = click.option(
         "--share-errors/--no-share-errors",
         default=None,
-        help="Send the messages of the jobs' errors to all members. They can quote records.",
+        help="Send a failed job's message, or the end of its standard error, to all members. Both can quote records.",
     )
     return approval(python(share_errors(command)))
 

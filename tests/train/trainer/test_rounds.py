@@ -579,3 +579,13 @@ def test_a_part_of_the_model_is_another_one_in_each_exchange(tmp_path: Path) -> 
         sent.append(trainer.train(exchange).path.read_bytes())
         trainer.mix(exchange, exchange + 1, 0, [])
     assert len(set(sent)) == 3
+
+
+def test_a_snapshot_says_whether_its_accuracy_is_from_an_earlier_round(tmp_path: Path) -> None:
+    trainer = opened(digits(tmp_path, evaluate_local_every=2))
+    trainer.learner.state.is_alone = False
+    repeats = []
+    for round in range(4):
+        repeats.append(trainer.train(round).repeats_accuracy)
+        trainer.mix(round, round + 1, 0, [])
+    assert repeats == [False, True, False, True]
