@@ -8,13 +8,12 @@ from peer.cli.formatting import seconds
 from peer.cli.job.differences import differing_files
 from peer.cli.job.site import Site
 from peer.cli.job_folders import is_site
-from peer.cli.job_progress import progress_at, with_progress
+from peer.cli.job_progress import curves_at, with_progress
 from peer.cli.status_view import history_of
 from peer.cli.terminal import PEER_FILE, command_for, peer_file_in, site_of
 from peer.errors import ConfigError
 from peer.jobs.records import JOBS, JobRecord
 from peer.jobs.report_page import ComparedJob, jobs_html
-from peer.quoting import short_id
 from peer.status.progress import CurvePoint, sendable
 from peer.system.atomic import atomic_path
 from peer.versions.ledger import SavedVersions
@@ -67,18 +66,8 @@ def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path, me
 
 def _compared(site: Site, record: JobRecord) -> ComparedJob:
     row = with_progress(site.peer, record).row
-    curves = curves_of(site, record)
+    curves = curves_at(site.peer, record)
     return ComparedJob(row, seconds(row.time_s(time.time())), curves if curves.points else _own_curve(site, record))
-
-
-def curves_of(site: Site, record: JobRecord) -> SiteCurves:
-    """Return the curves that the sites of a job have sent."""
-    names = {one.peer: one.name for one in record.row.sites}
-    sites = {peer: one for peer, one in progress_at(site.peer, record).sites.items() if one.curve and peer in names}
-    metric = next((one.newest.metric for one in sites.values() if one.newest.metric), "score")
-    are_unique = len(set(names.values())) == len(names)
-    labels = {peer: names[peer] + f" ({short_id(peer)})" * (not are_unique) for peer in sites}
-    return SiteCurves(metric, {labels[peer]: one.curve for peer, one in sites.items()})
 
 
 def _own_curve(site: Site, record: JobRecord) -> SiteCurves:

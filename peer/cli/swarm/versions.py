@@ -84,8 +84,7 @@ def _status_when(peer: PeerFile, is_over: Callable[[VersionStatus], bool], most_
 
 def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     """Write the report of a device's version, by default the current one, and return its number."""
-    from peer.cli.job.report import curves_of
-    from peer.cli.job.site import Site
+    from peer.cli.job_progress import curves_at
     from peer.identity import peer_id_of, public_key_in
     from peer.jobs.provenance import facts_of
     from peer.system.atomic import atomic_path
@@ -109,7 +108,7 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     page = VersionPage(saved, version, swarm, own_id, facts_of(job.row, peer.store.folder) if job else None)
     points, events = history_of(peer), read_ledger(peer.store.folder).events
     has_curve = peer.jobs.site is None or any(site.peer == own_id for site in saved.row(version).sites)
-    of_sites = sites_figure(curves_of(Site(site_of(folder)), job)) if job else ""
+    of_sites = sites_figure(curves_at(peer_file_in(site_of(folder)), job)) if job else ""
     with atomic_path(out, replaces=True) as path:
         path.write_text(page.html(points, events, has_curve=has_curve, of_sites=of_sites), encoding="utf-8")
     return version.number
