@@ -16,6 +16,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
     progress = SimpleNamespace(own_accuracy=None, mixed=None)
     protocol = ComponentSpec("rounds", {"group": True, "secret": True} if is_secret else {})
     reporter = MemberReporter(
+        history=None,
         reporting=SimpleNamespace(status=a_status, is_apart=False, gradients=GradientHealth()),
         alone=SimpleNamespace(own=None, measured={}),
         parts=SimpleNamespace(node=SimpleNamespace(only_measures=False), content=SimpleNamespace(newest_public=None)),

@@ -166,7 +166,7 @@ def test_each_feature_that_changes_the_result_has_a_sentence():
 
 @pytest.mark.parametrize(
     ("method", "words"),
-    [("monna", "mixing rule “nna” (f = … running mean of about 8"), ("sgp", "algorithm “push-sum”")],
+    [("monna", "mixing rule “nna” (f = … running mean over about 8"), ("sgp", "algorithm “push-sum”")],
 )
 def test_the_paragraph_has_the_parts_of_another_method(method, words):
     assert mentions(paragraph(saved_with(swarm_of("digits-mlp", method=method))), words)

@@ -103,6 +103,7 @@ def report_of(swarm: Any, opened: Any, loss: float) -> Any:
     progress = SimpleNamespace(own_accuracy=opened.own_accuracy, mixed=None)
     common = HeldOutMetric(swarm, None, None)
     reporter = MemberReporter(
+        history=None,
         reporting=SimpleNamespace(
             status=lambda: replace(a_status(), loss=loss, data=opened.data), is_apart=False, gradients=GradientHealth()
         ),
