@@ -271,9 +271,7 @@ class Daemon:
         if self._swarm.task.name == SCRIPT_TASK:
             await nursery.start(self.pool.run)
         nursery.start_soon(self._history.run, self.node.offload)
-        nursery.start_soon(self.reporting.watch_weights)
-        if self.current.learning is not None:
-            nursery.start_soon(self.reporting.watch_pace)
+        nursery.start_soon(self.reporting.watch_training)
         if self.pauses is not None and self.current.learning is not None:
             nursery.start_soon(self.pauses.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)

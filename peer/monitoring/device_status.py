@@ -231,23 +231,18 @@ class StatusReporter:
         for slot in progress.ready.slots:
             self.metrics.mixed_age_seconds.observe(slot.age_s)
 
-    async def watch_weights(self) -> None:
-        """Keep the notices about members' weights and gradients up to date, until cancelled."""
+    async def watch_training(self) -> None:
+        """Keep the remaining time, and the notices about members' weights and gradients, up to date until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
             if self._learning is not None:
+                self._time_left.note(self.progress().share_done, trio.current_time())
                 outliers = self._note_outliers()
                 recent = {peer: one for peer, one in self._recent().items() if peer not in outliers}
                 recent = self._invalid_senders() | recent
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
             self._note_protection()
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
-
-    async def watch_pace(self) -> None:
-        """Keep the estimate of the remaining time up to date, until cancelled."""
-        while True:
-            self._time_left.note(self.progress().share_done, trio.current_time())
-            await trio.sleep(LOOK_S)
 
     def progress(self) -> Progress:
         """Return how far this device is in its training, without a loss and a score."""

@@ -57,4 +57,4 @@ def test_two_sites_run_a_job_from_python(tmp_path: Path) -> None:
     pd.testing.assert_frame_equal(job.predict(data), south.job("table").predict(data))
     job.report(tmp_path / "version.html")
     north.report(tmp_path / "jobs.html")
-    assert "Curves:" in (tmp_path / "jobs.html").read_text()
+    assert "training loss by round" in (tmp_path / "jobs.html").read_text()
