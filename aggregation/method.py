@@ -41,7 +41,7 @@ from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
-from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
+from aggregation.store import ANCHOR, ITERATE, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, among, weigh, with_kept_shares
 from topology.registry import ComponentSpec
@@ -103,7 +103,7 @@ class Method:
             self.ledger.begin(st)
         scales_progress = any(site.progress < 1 for site in ctx.sites)
         wants_start = scales_progress or type(self.algorithm).local_done is not Algorithm.local_done
-        x0_BD = st["x"].clone() if wants_start else st["x"]
+        x0_BD = st[ITERATE] if ITERATE in st else st["x"].clone() if wants_start else st["x"]
         follows_gradient = type(self.algorithm).direction is Algorithm.direction
 
         def directed(g: Tensor) -> Tensor:

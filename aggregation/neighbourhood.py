@@ -300,6 +300,8 @@ class Inbox:
     """bool [B]: a slot could not be fetched as a change (`aggregation.codecs.deltas`). None: all could."""
     reach: Callable[[], Reach] | None = None
     """None: the models are not judged."""
+    sent: Tensor | None = None
+    """float16 [B, P]: the local parameters as the receivers have got them. None: they are rounded again, if need be."""
     is_catching_up: bool = False
     """The received models replace the local one. See `aggregation.weights.base.weigh`."""
     kept: Tensor | None = None

@@ -22,7 +22,7 @@ from aggregation.vector_pool import empty_vector
 
 # B nodes, D entries of the flat vector
 
-BUNDLE_ENTRIES = 1 << 20
+GPUS_ON_A_BUS = ("cuda", "xpu")  # they have memory of their own
 
 Kind = Literal[
     "weight", "bias", "norm", "buffer", "head", "lora_a", "lora_b", "manifold", "scores", "embedding", "huge"
@@ -52,6 +52,29 @@ def _without_gradients[M: Callable[..., Any]](method: M) -> M:
             return method(*args, **kwargs)
 
     return cast("M", quiet)
+
+
+class _Copies:
+    """Copies tensors in a `with` block. Those between main memory and a GPU are queued, and awaited at its end."""
+
+    def __init__(self) -> None:
+        self._gpus: set[torch.device] = set()
+
+    def __enter__(self) -> Callable[[Tensor, Tensor], None]:
+        return self._copy
+
+    def __exit__(self, *_: object) -> None:
+        for gpu in self._gpus:
+            getattr(torch, gpu.type).current_stream(gpu).record_event().synchronize()
+
+    def _copy(self, target: Tensor, source: Tensor) -> None:
+        other = source if target.is_cpu else target
+        is_plain = type(other) in (torch.Tensor, torch.nn.Parameter)
+        if target.is_cpu != source.is_cpu and is_plain and other.device.type in GPUS_ON_A_BUS:
+            self._gpus.add(other.device)
+            target.copy_(source, non_blocking=True)
+        else:
+            target.copy_(source)
 
 
 @dataclass(frozen=True)
@@ -170,8 +193,9 @@ class ParamSpace:
     def flatten(self, model: torch.nn.Module, out: Tensor | None = None) -> Tensor:
         """Return the exchanged tensors of `model` as [D] float32 on its device (a copy; into `out` when given)."""
         x = self.empty(model) if out is None else self._fits(out)
-        for segment, tensor in self._pairs(model):
-            x[segment.span].copy_(_as_exchanged(segment, tensor.detach()).reshape(-1))
+        with _Copies() as copy:
+            for segment, tensor in self._pairs(model):
+                copy(x[segment.span], _as_exchanged(segment, tensor.detach()).reshape(-1))
         return x
 
     @_without_gradients
@@ -193,12 +217,13 @@ class ParamSpace:
         """Write `x` [D] into the exchanged tensors of `model`, in place."""
         borrows = model in self._borrowers
         x = self._fits(x).to(_device(model)) if borrows else self._fits(x)  # a model may be spread over devices
-        for segment, tensor in self._pairs(model):
-            values = x[segment.span].view(segment.shape)
-            if borrows and isinstance(tensor, torch.nn.Parameter) and tensor.dtype == values.dtype:
-                tensor.data = values
-            else:
-                tensor.copy_(_as_in_model(segment, values))
+        with _Copies() as copy:
+            for segment, tensor in self._pairs(model):
+                values = x[segment.span].view(segment.shape)
+                if borrows and isinstance(tensor, torch.nn.Parameter) and tensor.dtype == values.dtype:
+                    tensor.data = values
+                else:
+                    copy(tensor, _as_in_model(segment, values))
 
     @_without_gradients
     def clear_gradients(self, model: torch.nn.Module, out: Tensor | None = None) -> None:
@@ -294,19 +319,6 @@ class ParamSpace:
     def in_half(self) -> ParamSpace:
         """The layout for half precision. Exact parameters count as buffers there, because those are sent in float32."""
         return ParamSpace([replace(one, kind="buffer") if one.is_exact else one for one in self.segments])
-
-    @cached_property
-    def bundles(self) -> tuple[tuple[slice, ParamSpace], ...]:
-        """Runs of whole segments, each with its own layout. They bound the memory of work that goes tensor by tensor.
-
-        A run has at most `BUNDLE_ENTRIES`, unless it is a single segment.
-        """
-        runs: list[list[Segment]] = [[]]
-        for segment in self.segments:
-            if runs[-1] and segment.span.stop - runs[-1][0].offset > BUNDLE_ENTRIES:
-                runs.append([])
-            runs[-1].append(segment)
-        return tuple(_bundle(run) for run in runs if run)
 
     @cached_property
     def kernels(self) -> tuple[Segment, ...]:
@@ -428,11 +440,6 @@ def _tensor_at(model: torch.nn.Module, name: str) -> Tensor | None:
 
 def _device(model: torch.nn.Module) -> torch.device:
     return next(chain(model.parameters(), model.buffers())).device
-
-
-def _bundle(run: Sequence[Segment]) -> tuple[slice, ParamSpace]:
-    start = run[0].offset
-    return slice(start, run[-1].span.stop), ParamSpace([replace(one, offset=one.offset - start) for one in run])
 
 
 def _joined(segments: Iterable[Segment]) -> tuple[slice, ...]:

@@ -1,8 +1,8 @@
 """Reuses the memory of large vectors, because the page faults of new memory cost more than a pass over it.
 
 A round needs one vector besides the model: first for the gradient, then for the result of mixing. The previous model
-then becomes the next gradient. So the pool keeps only the memory that was freed last. The system may take that memory
-back at any time, and it counts as resident until then.
+then becomes the next gradient. A message has a few smaller vectors. So the pool keeps only the memory that was freed
+last, of each of a few sizes. The system may take that memory back at any time, and it counts as resident until then.
 
 A method may keep further copies of the model that it needs only once a round. After a shell has called `use_files`, a
 large one *rests* in a mapping of its own, and the shell decides whether that is a file. `release_files` drops the pages
@@ -14,22 +14,24 @@ import math
 import mmap
 import sys
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
 
 from aggregation.lazy_torch import Tensor, torch
 
 LARGE_BYTES = 32 << 20  # the C library reuses smaller blocks itself
-PIECE_ENTRIES = 1 << 18  # of a pass whose intermediate results should stay in the cache
-PIECES_PER_RELEASE = 16
+PIECE_ENTRIES = 1 << 18  # for each thread of a pass whose intermediate results should stay in the cache
+GPU_PIECE_ENTRIES = 1 << 23  # each operation on a smaller piece would take longer to start than to run
+NUM_SIZES = 3  # in the pool
+RELEASE_ENTRIES = 1 << 22  # that a pass reads before it drops the pages of the files
 LINUX_ADVICE = {"MADV_FREE": 8} if sys.platform == "linux" else {}  # uv's builds of Python lack this name
 
 NewFile = Callable[[int], mmap.mmap | None]
 """Returns a shared mapping of a new file with this many zero bytes, or None if memory is ample. Raises `OSError`."""
 
-_free: deque[mmap.mmap] = deque(maxlen=1)
+_free: dict[int, mmap.mmap] = {}  # by their size, oldest first
 _files: weakref.WeakValueDictionary[int, mmap.mmap] = weakref.WeakValueDictionary()  # by their address
-_in_memory: weakref.WeakValueDictionary[int, mmap.mmap] = weakref.WeakValueDictionary()  # the other resting ones
+_in_memory: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()  # the other resting ones
 _new_file: NewFile | None = None
 
 
@@ -56,6 +58,17 @@ def lasting_copy(vector: Tensor) -> Tensor:
         with contextlib.suppress(OSError):  # torch reports a lack of memory
             return _vector_in(_new_memory(vector.nbytes), vector).copy_(vector)
     return vector.clone()
+
+
+def copies_in_memory(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Copy tensors from any device into one block of huge pages. Each keeps the order of its axes. Raises `OSError`."""
+    places = [0, *accumulate(-(-one.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE for one in tensors)]
+    memory, copies = memoryview(_new_memory(places[-1])), []
+    for tensor, place in zip(tensors, places, strict=False):
+        flat = torch.frombuffer(memory, dtype=tensor.dtype, count=tensor.numel(), offset=place)
+        strides = torch.empty_like(tensor, device="meta").stride()
+        copies.append(flat.as_strided(tensor.shape, strides).copy_(tensor.detach()))
+    return copies
 
 
 def use_files(new_file: NewFile | None) -> None:
@@ -93,6 +106,12 @@ def resting(vector: Tensor) -> Tensor:
     return vector if zeros is None else zeros.copy_(vector)
 
 
+def rest_in_place(vector: Tensor) -> Tensor:
+    """Return `vector`, which counts as resting from now on. It keeps its memory, which may be pinned."""
+    _in_memory[vector.data_ptr()] = vector.untyped_storage()
+    return vector
+
+
 def is_resting(vector: Tensor) -> bool:
     """Return whether `vector` is a resting one, or a span of it."""
     return is_in_file(vector) or (vector.is_cpu and vector.untyped_storage().data_ptr() in _in_memory)
@@ -110,21 +129,26 @@ def release_files() -> None:
             _advise(mapped, "MADV_DONTNEED")
 
 
-def in_pieces(*spans: slice) -> Iterator[slice]:
+def piece_entries(device: torch.device | None = None) -> int:
+    """Return the size of a piece that keeps `device` busy. By default, that is the CPU with torch's threads."""
+    is_cpu = device is None or device.type == "cpu"
+    return PIECE_ENTRIES * torch.get_num_threads() if is_cpu else GPU_PIECE_ENTRIES
+
+
+def in_pieces(*spans: slice, device: torch.device | None = None) -> Iterator[slice]:
     """Cut `spans` into pieces for a pass that may read resting vectors, and release those as it goes."""
+    size, num_read = piece_entries(device), 0
     for span in spans:
-        for number, start in enumerate(range(span.start, span.stop, PIECE_ENTRIES)):
-            yield slice(start, min(start + PIECE_ENTRIES, span.stop))
-            if number % PIECES_PER_RELEASE == PIECES_PER_RELEASE - 1:
+        for start in range(span.start, span.stop, size):
+            yield slice(start, min(start + size, span.stop))
+            if (num_read := num_read + size) >= RELEASE_ENTRIES:
+                num_read = 0
                 release_files()
     release_files()
 
 
 def _take(size_bytes: int) -> mmap.mmap:
-    with contextlib.suppress(IndexError):
-        if len(memory := _free.pop()) == size_bytes:
-            return memory
-    return _new_memory(size_bytes)
+    return _free.pop(size_bytes, None) or _new_memory(size_bytes)
 
 
 def _is_large(vector: Tensor) -> bool:
@@ -143,7 +167,9 @@ def _new_memory(size_bytes: int) -> mmap.mmap:
 
 def _give_back(memory: mmap.mmap) -> None:
     if _advise(memory, "MADV_FREE"):
-        _free.append(memory)
+        _free[len(memory)] = memory
+        for size_bytes in list(_free)[:-NUM_SIZES]:
+            _free.pop(size_bytes, None)
 
 
 def _advise(memory: mmap.mmap, advice: str) -> bool:

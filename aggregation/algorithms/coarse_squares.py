@@ -8,14 +8,14 @@ Each tensor is treated separately. Its *size* is the mean of its squares.
 
 import struct
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
-from aggregation.param_space import ParamSpace, Segment
-from aggregation.vector_pool import PIECE_ENTRIES, in_pieces
+from aggregation.vector_pool import in_pieces, piece_entries
 
-# B nodes, M members of a mix with the local one first, D entries of the model, E entries of a tensor, U its units,
-# I inputs of a unit, C entries of a piece
+# B nodes, M members of a mix with the local one first, E entries of a tensor, U its units, I inputs of a unit,
+# C entries of a piece
 
 SMALL = 0.03  # of a tensor's size
 OCTAVES = 4  # squares are powers of 16, so their roots are powers of 4
@@ -62,32 +62,40 @@ def powers_of_two(exponents: Tensor) -> Tensor:
     return powers
 
 
-def coarse(squares_BD: Tensor, space: ParamSpace, out: Tensor | None = None) -> Tensor:
-    """Return the squares that may leave a site. A withheld one is 0. `out` may be the input."""
-    coarse_BD = torch.empty_like(squares_BD) if out is None else out
-    for segment in space.segments:
-        for piece, kept_BC in disclosed(squares_BD, segment):
-            rounded(kept_BC, OCTAVES, out=coarse_BD[:, piece])
-    return coarse_BD
+class Means(NamedTuple):
+    """The means of one tensor's squares."""
+
+    unit: Tensor  # of each unit, [B, U, 1]
+    pattern: Tensor  # of each input over all units, [B, 1, I]
+    size: Tensor  # of all, [B, 1, 1]
 
 
-def disclosed(squares_BD: Tensor, segment: Segment) -> Iterator[tuple[slice, Tensor]]:
-    """Yield the `coarse` squares of one tensor before their rounding, in pieces with their columns.
+def means_of(squares_BE: Tensor, shape: Sequence[int]) -> Means:
+    """Return the means of a tensor whose first axis counts its units."""
+    squares_BUI = squares_BE.reshape(len(squares_BE), shape[0] if shape else 1, -1)
+    unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
+    return Means(unit_BU1, squares_BUI.mean(dim=1, keepdim=True), unit_BU1.mean(dim=1, keepdim=True))
+
+
+def make_coarse(squares_BE: Tensor, shape: Sequence[int]) -> Tensor:
+    """Replace the squares of one tensor with those that may leave a site, and return them. A withheld one is 0."""
+    for piece, kept_BC in disclosed(squares_BE, means_of(squares_BE, shape)):
+        rounded(kept_BC, OCTAVES, out=squares_BE[:, piece])
+    return squares_BE
+
+
+def disclosed(squares_BE: Tensor, means: Means) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the coarse squares of one tensor before their rounding, in pieces with their columns.
 
     Rounding does not hide a record of zeros and ones, and at a small site its unit is not small. So each unit below
     the tensor's size gets the mean pattern of all units.
     """
-    if not segment.size:
-        return
-    num_units = segment.shape[0] if segment.shape else 1
-    num_inputs = segment.size // num_units
-    squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, num_inputs)
-    unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
-    size_B11 = unit_BU1.mean(dim=1, keepdim=True)
-    pattern_B1I = squares_BUI.mean(dim=1, keepdim=True)  # of all units
-    num_at_once = max(1, PIECE_ENTRIES // num_inputs)  # so that the passes stay in the cache
+    unit_BU1, pattern_B1I, size_B11 = means
+    num_units, num_inputs = unit_BU1.shape[1], pattern_B1I.shape[2]
+    squares_BUI = squares_BE.reshape(len(squares_BE), num_units, num_inputs)
+    num_at_once = max(1, piece_entries(squares_BE.device) // num_inputs)  # so that the passes stay in the cache
     for first in range(0, num_units, num_at_once):
-        units, start = slice(first, first + num_at_once), segment.offset + first * num_inputs
+        units, start = slice(first, first + num_at_once), first * num_inputs
         kept_BC = _disclosed_units(squares_BUI[:, units], unit_BU1[:, units], pattern_B1I, size_B11).flatten(1)
         yield slice(start, start + kept_BC.shape[1]), kept_BC
 
@@ -122,7 +130,7 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor, out: Tensor | None = N
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
     mean_BE = torch.empty_like(members[0]) if out is None else out
     factors = factor_BM.to(mean_BE)[:, :, None].unbind(1)
-    for piece in in_pieces(slice(0, mean_BE.shape[1])):
+    for piece in in_pieces(slice(0, mean_BE.shape[1]), device=mean_BE.device):
         sum_BC = torch.zeros_like(mean_BE[:, piece])
         for squares_BE, factor_B1 in zip(members, factors, strict=True):  # in order, so that empty slots change no bit
             if not kernels.on_entries("add_share", (sum_BC, squares_BE[:, piece]), (factor_B1,)):
@@ -131,10 +139,10 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor, out: Tensor | None = N
     return mean_BE
 
 
-def least_share(shared_BE: Tensor, local_BE: Tensor) -> Tensor:
+def least_share(shared_BE: Tensor, local_size_B1: Tensor) -> Tensor:
     """Return the share [B, 1] of a tensor's local squares that a site's next steps use at least.
 
     It is 1 for a site far above `MAX_RATIO`, because the mean lacks its squares.
     """
-    ratio_B1 = local_BE.mean(dim=1, keepdim=True) / shared_BE.mean(dim=1, keepdim=True)
+    ratio_B1 = local_size_B1 / shared_BE.mean(dim=1, keepdim=True)
     return (MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0)

@@ -8,19 +8,20 @@ site could raise them by the bound in each exchange. Adam has only one mean, so 
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
-from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclosed, least_share, rounded
+from aggregation.algorithms.coarse_squares import bounded_mean, disclosed, least_share, make_coarse, means_of, rounded
 from aggregation.algorithms.gossip import Gossip
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
-from aggregation.param_space import ParamSpace
+from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.vector_pool import empty_like, in_pieces, release_files
+from aggregation.vector_pool import in_pieces, release_files
 
 # B nodes, K slots, M = K + 1 with the local node first, D entries of the model, E entries of a tensor,
-# C entries of a bundle of tensors
+# C entries of a piece
 
 SQUARES, STEPS = "adam.s", "adam.k"
 SHARED = "squares.shared"  # the result of the last mix, which depends only on coarse squares, [B, D]
@@ -31,6 +32,31 @@ RESTING = (SHARED, ADDED)  # no local step uses them
 SUM_STATE = (STEPS, SHARED, MIXED_AT, SUMMED_FOR)  # all that `outbox` and `mix` use besides x, if a node `has_sum`
 STATE = (*SUM_STATE, SQUARES, ADDED)  # the same for any node
 PRECISION = 1e-5  # of a difference between two float32 means
+
+
+class OtherAdam(Protocol):
+    """An Adam of one node whose squares are not in the store. It lends them, so that they need no copy."""
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the lent squares."""
+
+    def lend(self, segment: Segment) -> tuple[Tensor | None, float]:
+        """Return the squares of one tensor, float32 [1, E], and their bias correction. None: Adam has none."""
+
+    def take_back(self, segment: Segment, squares_1E: Tensor) -> None:
+        """Use the lent squares in the next steps, because they have changed."""
+
+
+class _TensorState(NamedTuple):
+    """The state of one tensor of the model. Each vector is [B, E]."""
+
+    segment: Segment
+    shared: Tensor
+    added: Tensor
+    left: Tensor  # the share of `added` that Adam's mean still has, [B, 1]
+    squares: Tensor | None
+    filled: Tensor | float  # Adam's bias correction, [B, 1]
 
 
 @dataclass
@@ -50,6 +76,7 @@ class SharedSquares(Gossip):
     beta2: float | None
     total_rounds: int = 0
     holds: bool = False
+    adam: OtherAdam | None = None
 
     @property
     def channels(self) -> tuple[Channel, ...]:
@@ -72,11 +99,10 @@ class SharedSquares(Gossip):
 
     def squares_to_send(self, st: Store, space: ParamSpace) -> Iterator[tuple[slice, Tensor]]:
         """Yield the channel s of a round that `is_due`, in pieces with their columns. It is 0 where nothing comes."""
-        for span, bundle in space.bundles if self.beta2 is not None else ():
-            sum_BC = self._sum_so_far(st, span, bundle)
-            for piece in in_pieces(slice(0, bundle.width)):
-                sent_BC = rounded(sum_BC[:, piece], octaves=1)
-                yield slice(span.start + piece.start, span.start + piece.stop), sent_BC
+        for tensor in self._tensors(st, space) if self.beta2 is not None else ():
+            sum_BE, first = _sum_so_far(st, tensor), tensor.segment.offset
+            for piece in in_pieces(slice(0, sum_BE.shape[1]), device=sum_BE.device):
+                yield slice(first + piece.start, first + piece.stop), rounded(sum_BE[:, piece], octaves=1)
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         super().mix(st, inbox, mixers, ctx)
@@ -86,17 +112,12 @@ class SharedSquares(Gossip):
         w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
         w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
         has_any_B = has_squares_BK.any(dim=1)
-        for span, bundle in ctx.space.bundles:
-            shared_BC = st.resting(SHARED)[:, span]
-            own_BC = self._sum_so_far(st, span, bundle)
-            received = inbox.channels["s"].columns(span)
-            for part in (segment.span for segment in bundle.segments):
-                last_BE = shared_BC[:, part]
-                members = [own_BC[:, part], *_slots(received.columns(part), has_squares_BK, last_BE)]
-                mean_BE = bounded_mean(members, w_BM, out=last_BE if has_any_B.all() else None)
-                last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
-                del members  # before the next ones are made
-            release_files()
+        for tensor in self._tensors(st, ctx.space):
+            last_BE, received = tensor.shared, inbox.channels["s"].columns(tensor.segment.span)
+            members = [_sum_so_far(st, tensor), *_slots(received, has_squares_BK, last_BE)]
+            mean_BE = bounded_mean(members, w_BM, out=last_BE if has_any_B.all() else None)
+            last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
+            del members  # before the next ones are made
         st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st.state(SUMMED_FOR, st[STEPS].cpu()))
 
     def finish(self, st: Store, ctx: Ctx) -> None:
@@ -107,41 +128,38 @@ class SharedSquares(Gossip):
         gets_them_B = has_sum(st) | is_held_B
         if not gets_them_B.any():
             return
-        filled_B1 = self._filled(st)
-        own_part_B1 = filled_B1.new_tensor([[1 - site.max_momentum] for site in ctx.sites] or [[0.0]])
-        own_part_B1 = own_part_B1 * is_held_B[:, None].to(filled_B1)
-        spare_BD = empty_like(st["x"])
-        for span, bundle in ctx.space.bundles:
-            shared_BC, local_BC = st.resting(SHARED)[:, span], self.local_squares(st, span, spare_BD)
-            vectors = shared_BC, local_BC, st[SQUARES][:, span], st[ADDED][:, span]
-            for segment in bundle.segments:
-                numbers = least_share(shared_BC[:, segment.span], local_BC[:, segment.span]), own_part_B1, filled_B1
-                for piece, kept_BC in disclosed(local_BC, segment):
-                    _pass_to_adam([kept_BC, *(one[:, piece] for one in vectors)], numbers, gets_them_B)
-            release_files()
+        shared_BD = self._resting(st, SHARED)
+        own_part_B1 = shared_BD.new_tensor([[1 - site.max_momentum] for site in ctx.sites] or [[0.0]])
+        own_part_B1 = own_part_B1 * is_held_B[:, None].to(shared_BD)
+        for tensor in self._tensors(st, ctx.space):
+            if tensor.squares is not None:
+                _pass_to_adam(tensor, own_part_B1, gets_them_B)
+                if self.adam is not None:
+                    self.adam.take_back(tensor.segment, tensor.squares)
         st[MIXED_AT] = st[STEPS].where(gets_them_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
-    def local_squares(self, st: Store, span: slice, spare_BD: Tensor | None = None) -> Tensor:
-        """Return the ŝ of the local gradients alone, for the entries `span`. It may use the memory of `spare_BD`."""
-        all_BC, added_BC = st.state(SQUARES, st["x"])[:, span], st.resting(ADDED)[:, span]
-        left_B1, filled_B1 = self._left_after(_steps_since_mix(st)).to(all_BC), self._filled(st)
-        local_BC = torch.empty_like(all_BC) if spare_BD is None else spare_BD.view(-1)[: all_BC.numel()].view_as(all_BC)
-        for piece in in_pieces(slice(0, all_BC.shape[1])):
-            vectors = all_BC[:, piece], added_BC[:, piece], local_BC[:, piece]
-            if not kernels.on_entries("local_squares", vectors, (left_B1, filled_B1, PRECISION)):
-                own_BC = (all_BC[:, piece] - added_BC[:, piece] * left_B1).clamp_min_(PRECISION * all_BC[:, piece])
-                torch.nan_to_num(own_BC.div_(filled_B1), out=local_BC[:, piece])
-        return local_BC
+    def mean_square(self, st: Store, space: ParamSpace) -> float:
+        """Return the mean ŝ of the local gradients of one node."""
+        return float(sum(_local_squares(tensor).div_(space.width).sum() for tensor in self._tensors(st, space)))
 
-    def _sum_so_far(self, st: Store, span: slice, bundle: ParamSpace) -> Tensor:
-        """Return the coarse squares of a bundle after local steps, and the shared ones between two hops."""
-        shared_BC = st.resting(SHARED)[:, span]
-        has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
-        if not has_trained_B.any():
-            return shared_BC
-        local_BC = self.local_squares(st, span)
-        return _chosen(has_trained_B, coarse(local_BC, bundle, out=local_BC), shared_BC)
+    def _tensors(self, st: Store, space: ParamSpace) -> Iterator[_TensorState]:
+        """Yield the state of each tensor that has entries."""
+        shared_BD, added_BD = self._resting(st, SHARED), self._resting(st, ADDED)
+        left_B1, filled_B1 = self._left_after(_steps_since_mix(st)).to(shared_BD), self._filled(st)
+        for segment in (one for one in space.segments if one.size):
+            shared_BE, added_BE = shared_BD[:, segment.span], added_BD[:, segment.span]
+            if self.adam is None:
+                squares_BE = st.state(SQUARES, st["x"])[:, segment.span]
+                yield _TensorState(segment, shared_BE, added_BE, left_B1, squares_BE, filled_B1)
+            else:
+                yield _TensorState(segment, shared_BE, added_BE, left_B1, *self.adam.lend(segment))
+
+    def _resting(self, st: Store, name: str) -> Tensor:
+        """Return `SHARED` or `ADDED`, on the device that computes with Adam's squares."""
+        if self.adam is None or self.adam.device.type == "cpu":
+            return st.resting(name)
+        return st.state(name, torch.empty((), device=self.adam.device).expand_as(st["x"]))
 
     def _left_after(self, steps_B: Tensor) -> Tensor:
         """Return the share of Adam's mean that is left after these steps, float64 [B, 1]."""
@@ -159,7 +177,41 @@ def has_sum(st: Store) -> Tensor:
     return st.state(SUMMED_FOR, steps_B) == steps_B + 1
 
 
-def _pass_to_adam(vectors: Sequence[Tensor], numbers: Sequence[Tensor], gets_them_B: Tensor) -> None:
+def _local_squares(tensor: _TensorState, out: Tensor | None = None) -> Tensor:
+    """Return the ŝ of the local gradients alone, [B, E]. `out` may be the `added` part."""
+    all_BE, added_BE = tensor.squares, tensor.added
+    if all_BE is None:
+        return torch.zeros_like(added_BE)
+    local_BE = torch.empty_like(all_BE) if out is None else out
+    for piece in in_pieces(slice(0, all_BE.shape[1]), device=all_BE.device):
+        all_BC, added_BC, local_BC = vectors = all_BE[:, piece], added_BE[:, piece], local_BE[:, piece]
+        if not kernels.on_entries("local_squares", vectors, (tensor.left, tensor.filled, PRECISION)):
+            own_BC = (all_BC - added_BC * tensor.left).clamp_min_(PRECISION * all_BC)
+            torch.nan_to_num(own_BC.div_(tensor.filled), out=local_BC)
+    return local_BE
+
+
+def _sum_so_far(st: Store, tensor: _TensorState) -> Tensor:
+    """Return the coarse squares after local steps, and the shared ones between two hops, [B, E]."""
+    has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
+    if not has_trained_B.any():
+        return tensor.shared
+    return _chosen(has_trained_B, make_coarse(_local_squares(tensor), tensor.segment.shape), tensor.shared)
+
+
+def _pass_to_adam(tensor: _TensorState, own_part_B1: Tensor, gets_them_B: Tensor) -> None:
+    """Write the squares of one tensor for the next steps. Meanwhile, `added` may have the local ones."""
+    assert tensor.squares is not None
+    local_BE = _local_squares(tensor, out=tensor.added if gets_them_B.all() else None)
+    means = means_of(local_BE, tensor.segment.shape)
+    vectors = tensor.shared, local_BE, tensor.squares, tensor.added
+    numbers = least_share(tensor.shared, means.size[:, 0]), own_part_B1, tensor.filled
+    for piece, kept_BC in disclosed(local_BE, means):
+        _pass_piece([kept_BC, *(one[:, piece] for one in vectors)], numbers, gets_them_B)
+    release_files()
+
+
+def _pass_piece(vectors: Sequence[Tensor], numbers: tuple[Tensor, Tensor, Tensor | float], gets_them_B: Tensor) -> None:
     """Write one piece of the squares for a site's next steps: the shared ones, but no less than a share of the local.
 
     The share is 1 for withheld squares, because the mean lacks them. Held squares also keep the site's own part,
@@ -179,7 +231,7 @@ def _slots(received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Iterato
     """Yield each slot's squares of one tensor, [B, E]. The last shared ones replace those that a message lacks."""
     for slot in range(received.shape[1]):
         squares_BE = torch.empty_like(last_BE)
-        for piece in in_pieces(slice(0, last_BE.shape[1])):
+        for piece in in_pieces(slice(0, last_BE.shape[1]), device=last_BE.device):
             sent_BC = received.slot(slot, piece, last_BE.device)
             squares_BE[:, piece].copy_(_chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])).clamp_min_(0.0)
         yield squares_BE

@@ -17,6 +17,7 @@ Source: error feedback as in [Karimireddy, Rebjock, Stich & Jaggi 2019, Error Fe
 """
 
 import hashlib
+import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -25,9 +26,9 @@ from aggregation.codecs.packing import cut_blocks, num_blocks
 from aggregation.codecs.quantizers import block_values, converted, paired, scaled_blocks, unpaired
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
-from aggregation.param_space import ParamSpace
+from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.store import ITERATE, Store
-from aggregation.vector_pool import empty_like, in_pieces, release_files
+from aggregation.vector_pool import empty_vector, in_pieces, release_files
 
 # B nodes, D entries of the model, P rounded parameters, M blocks, C entries of a piece
 
@@ -35,6 +36,7 @@ BLOCK, LEVELS = 64, 7  # as in changes.c
 MAX_HALF = 65_504.0
 PIECE_ENTRIES = 1 << 21  # enough for several threads
 NAME_ENTRIES = 1024  # whose bits are added up before they are hashed
+NORM_ENTRIES = 1 << 17  # as many as `chunk_norm` takes
 
 BASE = "changes.base"  # only if the state has no `ITERATE`, which is the same vector
 ERROR = "changes.error"
@@ -61,6 +63,13 @@ class RoundedModel(NamedTuple):
     change: Change | None
 
 
+class BaseSummary(NamedTuple):
+    """Describes the parameters of a base."""
+
+    name: bytes  # 32 bytes that differ between two bases, unless they were made to collide
+    norm: float
+
+
 class _Run(NamedTuple):
     """Adjacent parameters: their columns in the model, and their first place among the parameters and the blocks."""
 
@@ -85,44 +94,58 @@ def base_of(st: Store) -> Tensor | None:
     return st.resting(name) if name in st else None
 
 
-def base_name(base_D: Tensor, space: ParamSpace) -> bytes:
-    """Return 32 bytes that differ between two bases, unless they were made to collide."""
-    digest = hashlib.sha256()
+def summary_of(base_D: Tensor, space: ParamSpace) -> BaseSummary:
+    """Read a base once."""
+    digest, norms = hashlib.sha256(), []
     for piece in in_pieces(*space.in_half.parameters):
         bits_1C = base_D[None, piece].view(torch.int32)
         is_ragged = bits_1C.shape[1] % NAME_ENTRIES  # `cut_blocks` copies
         bits_1Mn = cut_blocks(bits_1C, NAME_ENTRIES) if is_ragged else bits_1C.view(1, -1, NAME_ENTRIES)
         digest.update(bits_1Mn.sum(dim=2, dtype=torch.int32).numpy().data)
-    return digest.digest()
+        norms += map(chunk_norm, base_D[piece].split(NORM_ENTRIES))
+    return BaseSummary(digest.digest(), math.hypot(*norms))
 
 
 def rounded_model(st: Store, row: int, space: ParamSpace) -> RoundedModel:
     """Return the v of one node. The state keeps its values."""
     stage, base_D = _stage_and_base(st, row)
-    spare_D = empty_like(st["x"][row])  # the pool has the memory of a model, and new pages would cost more than a pass
-    values_P = spare_D.view(torch.float16)[: sum(run.size for run in _runs(space))]
+    x_D, error_D = st["x"][row], st.resting(ERROR)[row]
+    values_P = empty_vector((sum(run.size for run in _runs(space)),), torch.float16, x_D.device)
     change = None
     if base_D is not None:
         scale, levels = change_fields(space)
-        change = Change(torch.empty(scale.shape), torch.empty(levels.shape, dtype=torch.uint8))
+        change = Change(x_D.new_empty(scale.shape), empty_vector(levels.shape, torch.uint8, x_D.device))
     for run in _runs(space):
         blocks = None if change is None else change.blocks(run.block, run.size)
-        _round(st, row, run.columns, base_D, stage, RoundedModel(values_P[run.place : run.place + run.size], blocks))
+        out = RoundedModel(values_P[run.place : run.place + run.size], blocks)
+        error_C = error_D[run.columns] if stage == OWN_MODEL else None
+        _round(x_D[run.columns], error_C, None if base_D is None else base_D[run.columns], out)
     return RoundedModel(values_P, change)
 
 
-def take_rounded(st: Store, mixes_B: Tensor, has_other_base_B: Tensor, space: ParamSpace) -> None:
+def take_rounded(
+    st: Store, mixes_B: Tensor, has_other_base_B: Tensor, space: ParamSpace, sent_BP: Tensor | None = None
+) -> None:
     """Replace x with the v that was sent, and keep the error. Call it before each mix.
 
     A node keeps its exact model as long as it `mixes_B` no other. `has_other_base_B` marks the nodes that mix a model
-    which they could not fetch as a change.
+    which they could not fetch as a change. `sent_BP` are the `rounded_model` values, if the caller still has them.
     """
     stage_B = st.state(STAGE, torch.zeros(st.num_nodes, dtype=torch.int64))
     for row in (mixes_B | (stage_B != OWN_MODEL)).nonzero()[:, 0].tolist():
-        stage, base_D = _stage_and_base(st, row)
-        for run in _runs(space):
-            _round(st, row, run.columns, base_D, stage, None)
+        values_P = rounded_model(st, row, space).values if sent_BP is None else sent_BP[row]
+        _take_values(st["x"][row], st.resting(ERROR)[row], values_P, space)
+        _, base_D = _stage_and_base(st, row)
         stage_B[row] = SUM_OF_OTHER_BASES if base_D is None or has_other_base_B[row] else SUM
+
+
+def _take_values(x_D: Tensor, error_D: Tensor, values_P: Tensor, space: ParamSpace) -> None:
+    place = 0
+    for piece in in_pieces(*space.in_half.parameters):
+        x_C, error_C = x_D[piece], error_D[piece]
+        error_C += x_C
+        error_C -= converted(values_P[place : place + len(x_C)], out=x_C)
+        place += len(x_C)
 
 
 def changed_parameters(base_D: Tensor, change: Change, space: ParamSpace, columns: slice, out_C: Tensor) -> None:
@@ -157,36 +180,21 @@ def _runs(space: ParamSpace) -> Iterator[_Run]:
             block += num_blocks(run.size, BLOCK)
 
 
-def _round(st: Store, row: int, columns: slice, base_D: Tensor | None, stage: int, out: RoundedModel | None) -> None:
-    """Round one run of x. Write the result to `out`, or without it to x and to the error."""
-    x_C, error_C = st["x"][row, columns], st.resting(ERROR)[row, columns]
-    base_C = None if base_D is None else base_D[columns]
-    results = () if out is None else (out.values, *(out.change or ()))
-    if not kernels.round_change(x_C, error_C, base_C, results, adds_error=stage == OWN_MODEL):
-        _round_in_torch(x_C, error_C, base_C, out, adds_error=stage == OWN_MODEL)
-    elif out is None:
-        torch.autograd.graph.increment_version(x_C)  # C has changed x, so its cached norm is outdated
+def _round(x_C: Tensor, error_C: Tensor | None, base_C: Tensor | None, out: RoundedModel) -> None:
+    """Round one run of x, with the error if there is one."""
+    if not kernels.round_change(x_C, error_C, base_C, (out.values, *(out.change or ()))):
+        _round_in_torch(x_C if error_C is None else x_C + error_C, base_C, out)
     release_files()
 
 
-def _round_in_torch(
-    x_C: Tensor, error_C: Tensor, base_C: Tensor | None, out: RoundedModel | None, *, adds_error: bool
-) -> None:
-    exact_C = x_C + error_C if adds_error else x_C
-    if base_C is None:
-        v_C = _in_half(exact_C)
-    else:
-        scale_1M, levels_1C = scaled_blocks((exact_C - base_C)[None], BLOCK, LEVELS)
-        change = Change(scale_1M[0], paired(levels_1C.round().to(torch.int8))[0])
-        v_C = _add_change_in_torch(base_C, change)
-        if out is not None and out.change is not None:
-            out.change.scale.copy_(change.scale)
-            out.change.levels.copy_(change.levels)
-    if out is not None:
-        converted(v_C, out=out.values)
+def _round_in_torch(exact_C: Tensor, base_C: Tensor | None, out: RoundedModel) -> None:
+    if base_C is None or out.change is None:
+        converted(_in_half(exact_C), out=out.values)
         return
-    error_C.copy_(exact_C - v_C if adds_error else error_C + (exact_C - v_C))
-    x_C.copy_(v_C)
+    scale_1M, levels_1C = scaled_blocks((exact_C - base_C)[None], BLOCK, LEVELS)
+    out.change.scale.copy_(scale_1M[0])
+    out.change.levels.copy_(paired(levels_1C.round().to(torch.int8))[0])
+    converted(_add_change_in_torch(base_C, out.change), out=out.values)
 
 
 def _add_change(base_C: Tensor, change: Change, out_C: Tensor) -> Tensor:

@@ -37,23 +37,22 @@ class ExactMean(Mixer):
     """The mean of `Linear` for models in half precision, with the same bits in any order and on any processor.
 
     The weights are rounded to multiples of 2^−24, and so are all float16 numbers. So float64 has the exact sum of
-    entries up to 32. `method.changes` needs this (`aggregation.codecs.deltas`).
+    entries up to 32. `method.changes` needs this (`aggregation.codecs.deltas`). The mean overwrites the local model.
     """
 
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:
         require_fitting(h)
         w_BK = h.meta.w.masked_fill(~h.meta.ok, 0.0)
         counts_BM = (torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1) * 2**24).round()
-        if (mean_BW := kernels.exact_mean(h, counts_BM)) is not None:
-            return mean_BW
-        mean_BW = vector_pool.empty_like(h.own)
+        if kernels.exact_mean(h, counts_BM):
+            return h.own
         for rows, columns in pieces(h, vector_pool.PIECE_ENTRIES):
             counts_MB1 = counts_BM[rows].T[:, :, None]
             sum_BC = counts_MB1[0] * h.own[rows, columns]
             for k, count_B1 in enumerate(counts_MB1[1:]):
                 sum_BC += count_B1 * h.v.rows(rows).slot(k, columns, h.own.device).where(count_B1 > 0, 0.0)
-            mean_BW[rows, columns] = sum_BC * counts_MB1.sum(dim=0).reciprocal()
-        return mean_BW
+            h.own[rows, columns] = sum_BC * counts_MB1.sum(dim=0).reciprocal()
+        return h.own
 
 
 class CoverageMean(CoordMixer, Component):

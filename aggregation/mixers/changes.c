@@ -6,9 +6,9 @@ enum { CHANGE_BLOCK = 64, LEVELS = 7, MAX_HALF = 0x477fe000, MIN_NORMAL_HALF = 1
 
 /* `kernels._change` writes it. A pointer that a pass does not need is NULL. */
 typedef struct {
-    int64_t num, threads, adds_error;
-    float *x, *error;
-    const float *base;
+    int64_t num, threads;
+    float *x;
+    const float *error, *base;
     uint16_t *values;
     float *scale;
     uint8_t *levels;
@@ -28,8 +28,8 @@ static inline float in_half(float a, int32_t *half) {
 static inline __attribute__((always_inline)) void round_block(const change *c, int64_t at, int64_t num) {
     float exact[CHANGE_BLOCK], v[CHANGE_BLOCK];
     int32_t q[CHANGE_BLOCK] = {0}, half[CHANGE_BLOCK];
-    float *restrict x = c->x + at, *restrict error = c->error + at;
-    if (c->adds_error) EACH(i, num) exact[i] = x[i] + error[i];
+    const float *x = c->x + at, *error = c->error;
+    if (error) EACH(i, num) exact[i] = x[i] + error[at + i];
     else EACH(i, num) exact[i] = x[i];
     if (c->base) {
         const float *base = c->base + at;
@@ -40,17 +40,13 @@ static inline __attribute__((always_inline)) void round_block(const change *c, i
         }
         float m = float_of(most), divisor = most ? m : 1, whole = 12582912; /* 1.5 * 2^23 has no digits after the point */
         EACH(i, num) q[i] = (int32_t)(v[i] / divisor * LEVELS + whole - whole);
-        EACH(i, num) v[i] = in_half(base[i] + (float)q[i] / LEVELS * m, half + i);
-        if (c->scale) {
-            uint8_t *restrict levels = c->levels + at / 2;
-            c->scale[at / CHANGE_BLOCK] = m;
-            EACH(i, CHANGE_BLOCK / 2) levels[i] = (q[2 * i] & 15) | (q[2 * i + 1] & 15) << 4;
-        }
-    } else EACH(i, num) v[i] = in_half(exact[i], half + i);
-    uint16_t *values = c->values;
-    if (values) EACH(i, num) values[at + i] = half[i];
-    else if (c->adds_error) EACH(i, num) error[i] = exact[i] - v[i], x[i] = v[i];
-    else EACH(i, num) error[i] += exact[i] - v[i], x[i] = v[i];
+        EACH(i, num) in_half(base[i] + (float)q[i] / LEVELS * m, half + i);
+        uint8_t *restrict levels = c->levels + at / 2;
+        c->scale[at / CHANGE_BLOCK] = m;
+        EACH(i, CHANGE_BLOCK / 2) levels[i] = (q[2 * i] & 15) | (q[2 * i + 1] & 15) << 4;
+    } else EACH(i, num) in_half(exact[i], half + i);
+    uint16_t *values = c->values + at;
+    EACH(i, num) values[i] = half[i];
 }
 
 static inline __attribute__((always_inline)) void add_block(const change *c, int64_t at, int64_t num) {
@@ -96,12 +92,12 @@ static inline __attribute__((always_inline)) void prefetch_block(const float *bl
 static inline void round_whole_block(const change c, int64_t at) {
     prefetch_block(c.x + at + AHEAD);
     prefetch_block(c.base + at + AHEAD);
-    if (c.adds_error || !c.values) prefetch_block(c.error + at + AHEAD);
+    if (c.error) prefetch_block(c.error + at + AHEAD);
     vec exact[VECTORS];
     __m256i sizes = {0}, q[VECTORS];
     EACH(t, VECTORS) {
         int64_t i = at + t * LANES;
-        exact[t] = c.adds_error ? AT(c.x + i) + AT(c.error + i) : AT(c.x + i);
+        exact[t] = c.error ? AT(c.x + i) + AT(c.error + i) : AT(c.x + i);
         sizes = _mm256_max_epi32(sizes, size8(exact[t] - AT(c.base + i)));
     }
     vec m = largest8(sizes), divisor = m[0] ? m : all(1);
@@ -111,16 +107,8 @@ static inline void round_whole_block(const change c, int64_t at) {
         int64_t i = at + t * LANES;
         q[t] = _mm256_cvtps_epi32((exact[t] - AT(c.base + i)) / divisor * all(LEVELS));
         ivec step = (ivec)_mm256_permutevar8x32_ps(steps, _mm256_abs_epi32(q[t])) | ((ivec)q[t] & SIGN);
-        __m128i half = half8(AT(c.base + i) + (vec)step);
-        if (c.values) {
-            _mm_storeu_si128((__m128i *)(c.values + i), half);
-        } else {
-            vec v = _mm256_cvtph_ps(half);
-            AT(c.error + i) = c.adds_error ? exact[t] - v : AT(c.error + i) + (exact[t] - v);
-            AT(c.x + i) = v;
-        }
+        _mm_storeu_si128((__m128i *)(c.values + i), half8(AT(c.base + i) + (vec)step));
     }
-    if (!c.scale) return;
     c.scale[at / CHANGE_BLOCK] = m[0];
     EACH(t, VECTORS / 4) _mm_storeu_si128((__m128i *)(c.levels + at / 2) + t, paired32(q + 4 * t));
 }

@@ -29,6 +29,9 @@ static inline float either(int32_t is_a, float a, float b) { return float_of((bi
 /* `torch.maximum`, which keeps NaN. */
 static inline float larger(float a, float b) { return either((a > b) | (a != a), a, b); }
 
+/* `torch.nan_to_num`. The bits of the largest number are just below those of infinity. */
+static inline float as_number(float a) { return either(a == a, float_of(bits_of(a) - (a - a != 0)), 0); }
+
 /* `torch.lerp` for a weight from 0 to 1. It starts from the nearer end. */
 static inline float between(float a, float b, float w) { return fmaf(either(w < 0.5f, w, w - 1), b - a, either(w < 0.5f, a, b)); }
 
@@ -82,14 +85,13 @@ PASS(keep_mean) {
     return 1;
 }
 
-/* `best_model._keep_mean_of_two`. `mean` may be `x`. */
+/* `best_model._keep_mean_of_two` */
 PASS(keep_mean_of_two) {
-    float *x = e->vectors[0], *iterate = e->vectors[1], *last = e->vectors[2], *mean = e->vectors[3], weight = e->numbers[0];
+    float *x = e->vectors[0], *iterate = e->vectors[1], *last = e->vectors[2], weight = e->numbers[0];
     SPAN(i) {
-        float y = mean[i];
-        iterate[i] = x[i];
+        float y = x[i];
+        iterate[i] = y;
         x[i] = between(y, last[i], weight);
-        last[i] = y;
     }
     return 1;
 }
@@ -103,16 +105,12 @@ PASS(correct) {
 
 /* Shared squares -------------------------------------------------------------------------------------------------------- */
 
-/* `SharedSquares.local_squares` */
+/* `shared_squares._local_squares`. `out` may be `added`. */
 PASS(local_squares) {
     float *squares = e->vectors[0], *added = e->vectors[1], *out = e->vectors[2];
     float left = e->numbers[0], filled = e->numbers[1], precision = e->numbers[2];
-    int32_t fine = 1;
-    SPAN(i) {
-        out[i] = larger(squares[i] - added[i] * left, precision * squares[i]) / filled;
-        fine &= out[i] - out[i] == 0;
-    }
-    return fine;
+    SPAN(i) out[i] = as_number(larger(squares[i] - added[i] * left, precision * squares[i]) / filled);
+    return 1;
 }
 
 /* `coarse_squares._disclosed_units` */
@@ -167,7 +165,7 @@ PASS(add_share) {
     return 1;
 }
 
-/* `shared_squares._pass_to_adam` */
+/* `shared_squares._pass_piece`. `local` may be `added`. */
 PASS(pass_to_adam) {
     float *disclosed = e->vectors[0], *shared = e->vectors[1], *local = e->vectors[2];
     float *squares = e->vectors[3], *added = e->vectors[4];

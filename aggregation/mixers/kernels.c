@@ -153,7 +153,7 @@ int32_t mean(const neighbourhood *h) {
     return fine;
 }
 
-/* `averaging.ExactMean`. Each node has K + 1 coefficients, its own first ------------------------------------------------ */
+/* `averaging.ExactMean`. Each node has K + 1 coefficients, its own first. `out` is `own` -------------------------------- */
 
 static int32_t exact_mean_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
     const double *counts = h->a + (h->top + b) * (h->K + 1);
@@ -176,7 +176,6 @@ static int32_t exact_mean_job(const neighbourhood *h, const void *with, int64_t 
 }
 
 int32_t exact_mean(const neighbourhood *h) {
-    if (h->B == 1 && h->W >= LONG_ROW) map_pages(out_of(h, 0), h->W);
     return in_threads(h, exact_mean_job, NULL);
 }
 

@@ -23,7 +23,7 @@ from aggregation.neighbourhood import Dense, Gathered, Neighbourhood, VectorValu
 MAX_SLOTS = 1024
 SLOT_ENTRIES = 1 << 18
 PIECE_ENTRIES = 1 << 21
-"""Values in files, or computed ones, are read in pieces of at most this many entries: per slot, and in all slots."""
+"""Values in files, or computed ones, are read in pieces of this many entries a thread: per slot, and in all slots."""
 
 Piece = tuple[slice, slice]
 """Rows and columns."""
@@ -45,23 +45,22 @@ def mean(h: Neighbourhood, a_BK: Tensor) -> Tensor | None:
     return out_BW if _run(_library.mean, h, _chunks(h), out_BW, a_BK.data_ptr()) else None
 
 
-def exact_mean(h: Neighbourhood, counts_BM: Tensor) -> Tensor | None:
-    """Return the result of `averaging.ExactMean`. `counts_BM`, float64, has the weights with the local one first."""
-    if _library is None or not _fits(h):
-        return None
-    counts_BM, out_BW = counts_BM.contiguous(), vector_pool.empty_like(h.own)
-    return out_BW if _run(_library.exact_mean, h, _chunks(h), out_BW, counts_BM.data_ptr()) else None
+def exact_mean(h: Neighbourhood, counts_BM: Tensor) -> bool:
+    """Do `averaging.ExactMean`. `counts_BM`, float64, has the weights with the local one first."""
+    if _library is None or not _fits(h) or not h.own.is_contiguous():
+        return False
+    counts_BM = counts_BM.contiguous()
+    torch.autograd.graph.increment_version(h.own)
+    return _run(_library.exact_mean, h, _chunks(h), h.own, counts_BM.data_ptr())
 
 
-def round_change(
-    x_C: Tensor, error_C: Tensor, base_C: Tensor | None, results: Sequence[Tensor], *, adds_error: bool
-) -> bool:
-    """Do `codecs.deltas._round_in_torch`. `results` are the contiguous values, scales and levels, as far as wanted."""
+def round_change(x_C: Tensor, error_C: Tensor | None, base_C: Tensor | None, results: Sequence[Tensor]) -> bool:
+    """Do `codecs.deltas._round`. `results` are the contiguous values, and with a base the scales and levels."""
     if _library is None or not all(_is_plain(one) for one in (x_C, error_C, base_C) if one is not None):
         return False
-    outputs = (*(one.data_ptr() for one in results), 0, 0, 0)[:3]
-    inputs = x_C.data_ptr(), error_C.data_ptr(), 0 if base_C is None else base_C.data_ptr()
-    return bool(_library.round_change(_change(len(x_C), adds_error, *inputs, *outputs)))
+    outputs = (*(one.data_ptr() for one in results), 0, 0)[:3]
+    inputs = (0 if one is None else one.data_ptr() for one in (x_C, error_C, base_C))
+    return bool(_library.round_change(_change(len(x_C), *inputs, *outputs)))
 
 
 def add_change(base_C: Tensor, scale_M: Tensor, levels: Tensor, out_C: Tensor) -> bool:
@@ -69,7 +68,7 @@ def add_change(base_C: Tensor, scale_M: Tensor, levels: Tensor, out_C: Tensor) -
     if _library is None or not all(map(_is_plain, (base_C, scale_M, out_C))) or not levels.is_contiguous():
         return False
     pointers = out_C.data_ptr(), 0, base_C.data_ptr(), 0, scale_M.data_ptr(), levels.data_ptr()
-    return bool(_library.add_change(_change(len(base_C), 0, *pointers)))
+    return bool(_library.add_change(_change(len(base_C), *pointers)))
 
 
 def _change(num_entries: int, *fields: int) -> bytes:
@@ -146,7 +145,7 @@ def _is_in_memory(h: Neighbourhood) -> bool:
 
 
 def _chunk_entries(k: int) -> int:
-    return min(SLOT_ENTRIES, PIECE_ENTRIES // k)
+    return min(SLOT_ENTRIES, PIECE_ENTRIES // k) * torch.get_num_threads()
 
 
 def _chunks(h: Neighbourhood, block: int = 1) -> Iterable[Piece]:

@@ -42,13 +42,12 @@ from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
 from aggregation.stages.base import Stage
-from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND, momentum_at
+from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND, VOTES, add_momentum, keeps_mean_of_two, momentum_at
 from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces, release_files
 
 # B nodes, D entries of the model, C entries of a piece
 
-VOTES = "held_out_votes"
 WARM_UP = 8  # rounds before a model without votes is averaged, because early models are soon outdated
 MIN_LEAD = 1 / 16  # takes the place of a smaller μ, so the mean of two lags by at most 3 % of the rounds
 EVERY = 5  # rounds
@@ -59,6 +58,7 @@ MIN_GAIN = 1e-5  # a smaller fall of the loss is no progress
 
 MEAN, CANDIDATE, BEST = "best.mean", "best.candidate", "best.model"
 MIXES = "best.mixes"  # k, int64 [B]
+MEANS = "best.means"  # the y that the mean of two has seen, int64 [B]
 EXCESS = "best.excess"  # float32 [B]
 LOSING = "best.losing"  # rounds since a candidate has won, int64 [B]
 HAS_WON = "best.has-won"  # whether any candidate has won here, bool [B]
@@ -68,7 +68,7 @@ FLAT = "best.flat"  # rounds since the lowest loss, int64 [B]
 class KeptModel(Stage):
     """Keeps the best model if the layout has votes, and otherwise a mean of rounds. Votes need the whole model."""
 
-    resting = (MEAN, CANDIDATE, BEST)
+    resting = (MEAN, CANDIDATE, BEST, LAST_MEAN)
 
     @property
     def is_on(self) -> bool:
@@ -77,8 +77,10 @@ class KeptModel(Stage):
     def restart(self, st: Store, ctx: Ctx) -> None:
         if _votes_in(ctx.space):
             _begin_best(st)
-        elif self.features.running_mean or self._has_two(st):
-            _begin_mean(st)
+        elif self.features.running_mean:
+            _begin_mean(st, (ITERATE, MEAN))
+        elif keeps_mean_of_two(st, ctx, self.features):
+            _begin_mean(st, (ITERATE,))
 
     def before_steps(self, st: Store) -> None:
         resume(st)
@@ -91,13 +93,8 @@ class KeptModel(Stage):
             _keep_best(st, ctx, votes)
         elif self.features.running_mean:
             _keep_mean(st, self.features.running_mean.value)
-        elif self._has_two(st):
+        elif keeps_mean_of_two(st, ctx, self.features):
             _keep_mean_of_two(st, ctx, self.features)
-
-    def _has_two(self, st: Store) -> bool:
-        """Once there is an iterate, it must follow the rounds, also while a script turns the feature off."""
-        two = self.features.mean_of_two
-        return bool(two or (two.asked and ITERATE in st))
 
 
 def _begin_best(st: Store) -> None:
@@ -117,7 +114,7 @@ def _was_chosen_apart(st: Store, ctx: Ctx) -> bool:
 
 def resume(st: Store) -> None:
     """Replace the kept model with the iterate, before local steps."""
-    if ITERATE in st:
+    if ITERATE in st and st["x"] is not st[ITERATE]:
         st["x"].copy_(st[ITERATE])
         release_files()
 
@@ -139,17 +136,22 @@ def _keep_best(st: Store, ctx: Ctx, votes: slice) -> None:
     st["x"] = torch.where(has_stopped_B[:, None], st[BEST], st[MEAN])
 
 
-def _begin_mean(st: Store) -> None:
-    for name in (ITERATE, MEAN):
+def _begin_mean(st: Store, copies: tuple[str, ...]) -> None:
+    for name in copies:
         st.resting(name).copy_(st["x"])
         release_files()
     st[MIXES] = st["x"].new_zeros(st.num_nodes, dtype=torch.int64)
+    restart_mean(st)
 
 
 def restart_mean(st: Store) -> None:
-    """Let the next mixed model replace the running mean, if there is one."""
-    if MIXES in st:
-        st[MIXES].zero_()
+    """Let the next mixed model replace the running mean or the mean of two, if there is one."""
+    _forget(st, MIXES, MEANS)
+
+
+def _forget(st: Store, *counts: str) -> None:
+    for name in st.keys() & counts:
+        st[name].zero_()
 
 
 def _keep_mean(st: Store, rounds: float) -> None:
@@ -157,6 +159,7 @@ def _keep_mean(st: Store, rounds: float) -> None:
     x_BD, iterate_BD, mean_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)
     rate_B1 = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)[:, None]
     st[MIXES] += 1
+    _forget(st, MEANS)
     for piece in in_pieces(slice(0, x_BD.shape[1])):
         x_BC, iterate_BC, mean_BC = vectors = [one[:, piece] for one in (x_BD, iterate_BD, mean_BD)]
         if not kernels.on_entries("keep_mean", vectors, (rate_B1,), models=[x_BC, iterate_BC]):
@@ -165,22 +168,22 @@ def _keep_mean(st: Store, rounds: float) -> None:
 
 
 def _keep_mean_of_two(st: Store, ctx: Ctx, features: Features) -> None:
-    """Record the model x as the iterate, and replace it with the mean of the last two mixes. `MEAN` keeps y⁻."""
-    x_BD, iterate_BD, last_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)
-    mixes_B = st.state(MIXES, ctx.t)
+    """Make y with its momentum the iterate, and replace the model with the mean of y and y⁻."""
+    x_BD, iterate_BD, last_BD = st["x"], st.resting(ITERATE), st.resting(LAST_MEAN)
+    means_B = st.state(MEANS, ctx.t)
     momentum_B = x_BD.new_tensor([momentum_at(site, features) for site in ctx.sites] or [0.0])
     weight_B = ((ctx.t - 1).to(x_BD) * momentum_B.clamp_min(MIN_LEAD) / 2).clamp(0.0, 0.5)
-    weight_B1 = (weight_B * (mixes_B > 0).to(x_BD) * bool(features.mean_of_two))[:, None]
-    has_momentum = NEXT_ROUND in st and bool(momentum_B.any())
-    y_BD = st.resting(LAST_MEAN) if has_momentum else x_BD
-    mixes_B += 1
-    for piece in in_pieces(slice(0, x_BD.shape[1])):
-        x_BC, iterate_BC, last_BC, y_BC = vectors = [one[:, piece] for one in (x_BD, iterate_BD, last_BD, y_BD)]
+    weight_B1 = (weight_B * (means_B > 0).to(x_BD) * bool(features.mean_of_two))[:, None]
+    means_B += 1
+    _forget(st, MIXES)
+
+    def keep(piece: slice) -> None:
+        x_BC, iterate_BC, last_BC = vectors = [one[:, piece] for one in (x_BD, iterate_BD, last_BD)]
         if not kernels.on_entries("keep_mean_of_two", vectors, (weight_B1,), models=[x_BC, iterate_BC]):
-            kept_BC = y_BC.lerp(last_BC, weight_B1)
-            last_BC.copy_(y_BC)
             iterate_BC.copy_(x_BC)
-            x_BC.copy_(kept_BC)
+            x_BC.lerp_(last_BC, weight_B1)
+
+    add_momentum(st, iterate_BD, ctx, features, before=keep)
 
 
 def rounds_without_progress(st: Store) -> int | None:

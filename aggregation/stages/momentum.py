@@ -14,17 +14,20 @@ Classification]. The limit is that of [Chen & Huo 2016, Scalable Training of Dee
 Training with Intra-block Parallel Optimization and Blockwise Model-Update Filtering].
 """
 
+from collections.abc import Callable
+
 from aggregation.features import Features
 from aggregation.lazy_torch import Tensor
 from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx
 from aggregation.sites import Weighting
 from aggregation.stages.base import Stage
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces
 
 # B nodes, D entries of the model, C entries of a piece
 
+VOTES = "held_out_votes"  # the buffer of `aggregation.stages.best_model`
 LAST_MEAN = "round-momentum.mean"
 NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64 [B]; 0: none
 
@@ -61,19 +64,39 @@ class Momentum(Stage):
             st[NEXT_ROUND].zero_()
 
     def after_round(self, st: Store, ctx: Ctx) -> None:
-        momenta = [momentum_at(site, self.features) for site in ctx.sites]
-        if not any(momenta):
-            return
-        y_BD = st["x"]
-        last_BD, next_B = st.resting(LAST_MEAN), st.state(NEXT_ROUND, ctx.t)
-        follows_B = (next_B == ctx.t) & (next_B > 0)
-        momentum_B1 = (y_BD.new_tensor(momenta) * follows_B.to(y_BD))[:, None]
-        st[NEXT_ROUND] = ctx.t + 1
-        for span in ctx.space.untrained:
-            last_BD[:, span] = y_BD[:, span]
-        move = _move_exactly if self.features.changes else _move
-        for piece in in_pieces(*ctx.space.trained):
-            move(y_BD[:, piece], last_BD[:, piece], momentum_B1)
+        if not keeps_mean_of_two(st, ctx, self.features) and any(momentum_at(one, self.features) for one in ctx.sites):
+            add_momentum(st, st["x"], ctx, self.features)
+
+
+def keeps_mean_of_two(st: Store, ctx: Ctx, features: Features) -> bool:
+    """Return whether `KeptModel` keeps the mean of y and y⁻. It then adds the momentum in the same pass.
+
+    Once there is an iterate, it must follow the rounds, also while a script turns the feature off.
+    """
+    two = features.mean_of_two
+    has_other_model = bool(features.running_mean) or any(one.name == VOTES for one in ctx.space.segments)
+    return features.keeps_best and not has_other_model and bool(two or (two.asked and ITERATE in st))
+
+
+def add_momentum(
+    st: Store, y_BD: Tensor, ctx: Ctx, features: Features, before: Callable[[slice], None] = lambda _: None
+) -> None:
+    """Add the momentum to y, and keep the former y as the last mean. `before(piece)` may write that piece of y."""
+    last_BD, momenta = st.resting(LAST_MEAN), [momentum_at(site, features) for site in ctx.sites]
+    moved = ctx.space.trained if any(momenta) else ()
+    for piece in in_pieces(*(ctx.space.untrained if moved else (slice(0, y_BD.shape[1]),))):
+        before(piece)
+        last_BD[:, piece] = y_BD[:, piece]
+    if not moved:
+        return
+    next_B = st.state(NEXT_ROUND, ctx.t)
+    follows_B = (next_B == ctx.t) & (next_B > 0)
+    momentum_B1 = (y_BD.new_tensor(momenta) * follows_B.to(y_BD))[:, None]
+    st[NEXT_ROUND] = ctx.t + 1
+    move = _move_exactly if features.changes else _move
+    for piece in in_pieces(*moved):
+        before(piece)
+        move(y_BD[:, piece], last_BD[:, piece], momentum_B1)
 
 
 def _move(y_BC: Tensor, last_BC: Tensor, momentum_B1: Tensor) -> None:

@@ -34,7 +34,7 @@ class Rounding(Stage):
         if not inbox.is_catching_up:
             mixes_B = usable_BK.any(dim=1)
             has_other_base_B = torch.zeros_like(mixes_B) if inbox.has_other_base is None else inbox.has_other_base
-            take_rounded(st, mixes_B, has_other_base_B, ctx.space)
+            take_rounded(st, mixes_B, has_other_base_B, ctx.space, inbox.sent)
         return replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
 
     def after_round(self, st: Store, ctx: Ctx) -> None:

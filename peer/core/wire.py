@@ -25,7 +25,7 @@ from peer.core.modest.messages import ModestMessage
 from peer.core.pairs.messages import PairMessage
 from peer.core.push_sum import MassMessage
 from peer.core.replication.chains import ReplicationMessage
-from peer.core.rounds.deltas import ChangeOffer
+from peer.core.rounds.deltas import ChangeOffer, WholeOffer, WholeRequest
 from peer.core.rounds.stream import DeltaOffer
 
 SwimMessage = ProbeMessage | Records | Suspicions
@@ -38,6 +38,8 @@ LinkMessage = (
     | Offer
     | DeltaOffer
     | ChangeOffer
+    | WholeRequest
+    | WholeOffer
     | OfferAck
     | Working
     | Side

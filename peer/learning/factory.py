@@ -62,7 +62,7 @@ from peer.learning.protocols.round_partners import RoundPartners, kept_snapshots
 from peer.learning.protocols.round_parts import Ending, Gather, Observer, RoundParts
 from peer.learning.protocols.rounds import RoundLearning, RoundOptions
 from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
-from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles
+from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles, file_of
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
@@ -529,7 +529,8 @@ class LearningFactory:
         self._num_published += 1
         if self._opened.is_whole:
             round = gossip_step // self._swarm.method.gossip_steps
-            self._content.point_to(trained.path, self._describe(trained, gossip_step), round, trained.chunks)
+            file = partial(file_of, trained, supervisor.executor)
+            self._content.point_to(file, self._describe(trained, gossip_step), round)
         manifest = Manifest(
             swarm=self._node.membership.config.swarm,
             space=self._opened.space,

@@ -213,6 +213,8 @@ _DISK = {
     "disk has room.",
     "exchanges_not_tidied": "Files of finished exchanges could not be deleted yet. " + _IGNORED,
     "snapshot_not_removed": "An old model could not be deleted yet. " + _IGNORED,
+    "snapshot_not_written": "A member has asked for a whole model that the trainer no longer has, or cannot write. "
+    "It gets the next one.",
     "copy_not_removed": "An old copy of a neighbour's model could not be deleted. You can delete it.",
     "unfinished_files_removed": "Files that an interrupted run left unfinished were deleted. " + _IGNORED,
     "address_book_unreadable": "The members' saved addresses cannot be read. Check the permissions of this file.",

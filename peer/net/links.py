@@ -324,6 +324,11 @@ class Links:
     def is_linked(self, peer: PeerId) -> bool:
         return peer in self._links
 
+    def has_release_before(self, release: tuple[int, ...]) -> bool:
+        """Return whether any linked member has an earlier release."""
+        found = (version_in(link.hello.agent) for link in self._links.values())
+        return any(one and numbers(one) < release for one in found)
+
     def is_relayed(self, peer: PeerId) -> bool:
         return self._transport.path(peer) == "relayed"
 

@@ -45,7 +45,7 @@ from peer.store.content import ContentStore, Describe, add_provided
 from peer.store.content_index import FETCHED, POINTED, PROVIDED, is_user_pin, newest_for
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, parse_root_cid, root_cid, sign_root
-from peer.train.client.requests import SnapshotWritten, TrainerOpened
+from peer.train.client.requests import OutgoingFile, SnapshotWritten, TrainerOpened
 
 KEPT_POINTED = 2  # a device that read the previous pointer may still be downloading
 POINT_PAUSE_S = 60.0
@@ -95,7 +95,7 @@ class SwarmContent:
         self._offload = offload
         self._request_ids = itertools.count(1)
         self._nursery: trio.Nursery | None = None
-        self._newest: tuple[Path, Describe, int, bytes] | None = None
+        self._newest: tuple[GetFile, Describe, int] | None = None
         self._news = trio.Event()
         self._pointed: list[bytes] = []  # oldest first
         self.newest_public: StoredObject | None = None  # the newest local snapshot that non-members may fetch
@@ -294,9 +294,9 @@ class SwarmContent:
         if self._discovery is not None and self._nursery is not None:
             self._nursery.start_soon(self._discovery.provide, digest)
 
-    def point_to(self, path: Path, describe: Describe, round: int, chunks: bytes = b"") -> None:
-        """Schedule the pointer to move to this snapshot. `chunks` is explained at `ContentStore.add_file`."""
-        self._newest = (path, describe, round, chunks)
+    def point_to(self, file: GetFile, describe: Describe, round: int) -> None:
+        """Schedule the pointer to move to this snapshot."""
+        self._newest = (file, describe, round)
         self._news.set()
         self._news = trio.Event()
 
@@ -304,14 +304,15 @@ class SwarmContent:
         while True:
             news = self._news
             if self._newest is not None:
-                newest, self._newest = self._newest, None
-                await self._point(*newest)
-                await trio.sleep(POINT_PAUSE_S)
+                (get_file, describe, round), self._newest = self._newest, None
+                with contextlib.suppress(StoreError):  # the trainer has stopped, so a later snapshot takes its place
+                    await self._point(await get_file(), describe, round)
+                    await trio.sleep(POINT_PAUSE_S)
             else:
                 await news.wait()
 
-    async def _point(self, path: Path, describe: Describe, round: int, chunks: bytes) -> None:
-        add = partial(self._store.add_file, path, describe, in_place=False, is_final=True, chunks=chunks)
+    async def _point(self, file: OutgoingFile, describe: Describe, round: int) -> None:
+        add = partial(self._store.add_file, file.path, describe, in_place=False, is_final=True, chunks=file.chunks)
         try:
             stored: StoredObject = await self._offload(partial(add, pinned=POINTED, durable=False))
             self._pointed = [digest for digest in self._pointed if digest != stored.digest]
@@ -439,6 +440,7 @@ def _describe_failure(error: FetchError) -> str:
     return f"the other device stopped sending it ({error}); try again to continue the download"
 
 
+GetFile = Callable[[], Awaitable[OutgoingFile]]
 IsAdmitted = Callable[[Path, Manifest], Awaitable[bool]]
 """Checks a received snapshot, and returns whether it may be used."""
 

@@ -3,6 +3,7 @@
 A snapshot is the model file that a device sends in one round.
 
     local     add_own ─▶ registered where the trainer wrote it ─▶ removed when `kept_own` newer ones exist
+    deferred  add_name ─▶ perhaps add_own with that name ─▶ removed in the same way
     received  hold ─▶ put ─▶ release ─▶ kept for other members ─▶ removed when up to `KEPT_RECEIVED` newer ones exist
 
 Between `hold` and `release` the file is open, so the store cannot evict it while the exchange needs it.
@@ -52,7 +53,7 @@ class SnapshotCache:
         self._store = store
         self._offload = offload
         self.kept_own = KEPT_OWN  # how many local snapshots neighbours can still fetch
-        self._own: dict[bytes, None] = {}  # oldest first
+        self._own: dict[bytes, bytes] = {}  # the digest of each name, or b"" without a file; oldest first
         self._differences: deque[bytes] = deque()  # oldest first
         self._received: dict[Manifest, HeldSnapshot] = {}
         self._released: deque[bytes] = deque()  # received, and now kept only for other members; oldest first
@@ -60,19 +61,29 @@ class SnapshotCache:
     def is_own(self, digest: bytes) -> bool:
         return digest in self._own
 
-    async def add_own(self, path: Path, describe: Describe, chunks: bytes, nursery: trio.Nursery) -> bytes:
+    def name_of(self, digest: bytes) -> bytes | None:
+        """Return the name that the manifest of a local snapshot has. Unless it was deferred, that is its digest."""
+        return next((name for name, stored in self._own.items() if stored == digest), None)
+
+    def add_name(self, name: bytes, nursery: trio.Nursery) -> None:
+        """Count a local snapshot. Old files are removed in `nursery`, because a script waits for this call."""
+        self._own.setdefault(name, b"")
+        while len(self._own) > self.kept_own:
+            if oldest := self._own.pop(next(iter(self._own))):
+                nursery.start_soon(self.forget, oldest)
+
+    async def add_own(
+        self, path: Path, describe: Describe, chunks: bytes, nursery: trio.Nursery, name: bytes = b""
+    ) -> bytes:
         """Register a snapshot that the trainer wrote, without copying it, and return its digest.
 
         `describe` and `chunks` are explained at `ContentStore.add_file`. Raises `StoreError` if the disk fails.
-        Old files are removed in `nursery`, because that can wait for the disk, and a script waits for this call.
+        `name` is that of a deferred snapshot.
         """
         add = partial(self._store.add_file, path, describe, in_place=True, durable=False, chunks=chunks)
         stored: StoredObject = await self._offload(add)
-        self._own[stored.digest] = None
-        while len(self._own) > self.kept_own:
-            oldest = next(iter(self._own))
-            del self._own[oldest]
-            nursery.start_soon(self.forget, oldest)
+        self._own[name or stored.digest] = stored.digest
+        self.add_name(name or stored.digest, nursery)
         return stored.digest
 
     async def add_difference(
@@ -126,7 +137,7 @@ class SnapshotCache:
 
     async def forget(self, digest: bytes) -> None:
         """Remove a file from the store, unless it is pinned or in use again."""
-        if digest in self._own or digest in self._differences:
+        if digest in self._own.values() or digest in self._differences:
             return
         if any(digest == held.digest for held in self._received.values()):
             return

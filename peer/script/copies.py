@@ -4,8 +4,10 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
+from aggregation.vector_pool import copies_in_memory
 from peer.train.failures import Attempt
 from peer.train.models.layout import local_part
 from peer.train.models.modes import rewriting
@@ -37,12 +39,26 @@ def tensors_in(state: object) -> Iterator[Tensor]:
             yield from tensors_in(value)
 
 
+def is_large(state: object) -> bool:
+    """Return whether the distinct plain tensors in `state` are too many to copy in each round."""
+    return sum({id(one): one.numel() for one in tensors_in(state) if type(one) is Tensor}.values()) > MAX_COPIED
+
+
+def copied_to_memory(state: Any) -> Any:
+    """Return a complete copy whose tensors are in main memory. None: it has sharded, quantized or sparse ones."""
+    tensors = {id(one): one for one in tensors_in(state) if one.numel()}
+    if all(type(one) is Tensor and one.layout is torch.strided and not one.is_quantized for one in tensors.values()):
+        with Attempt():  # some objects can be saved, but not copied
+            return copy.deepcopy(state, dict(zip(tensors, copies_in_memory([*tensors.values()]), strict=True)))
+    return None
+
+
 def copied(state: Any) -> Any:
     """Return a copy. It shares sharded and quantized tensors, and all but the counters of a large state."""
     shared = {id(one): one for one in tensors_in(state)}
     plain = [one for one in shared.values() if type(one) is Tensor]
-    is_large = sum(one.numel() for one in plain) > MAX_COPIED
-    copies = {id(one): one.detach().clone() for one in plain if one.numel() == 1 or not is_large}
+    is_small = not is_large(state)
+    copies = {id(one): one.detach().clone() for one in plain if one.numel() == 1 or is_small}
     with Attempt():  # some objects can be saved, but not copied
         return copy.deepcopy(state, shared | copies)
     return state

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
+from peer.script.saved_states import SavedState, write_pickled
 from peer.status.stints import ScriptAndLibraries
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
@@ -245,7 +246,7 @@ class ScriptFiles:
         with as_store_errors(self._state), self._state.open("rb") as file:
             return list(pickle.load(file))  # noqa: S301  only this device writes to its private folder
 
-    def write_states(self, states: Sequence[bytes]) -> None:
+    def write_states(self, states: Sequence[SavedState]) -> None:
         self._write_states(self._state, states)
 
     def read_waypoint(self) -> int | None:
@@ -291,9 +292,9 @@ class ScriptFiles:
         found = self.folder.glob(f"{self._state.stem}{kind}*")
         return sorted(path for path in found if path.suffix.removeprefix(kind).isdecimal())
 
-    def _write_states(self, path: Path, states: Sequence[bytes]) -> None:
+    def _write_states(self, path: Path, states: Sequence[SavedState]) -> None:
         self._make_folder()
-        atomic_write(path, lambda sink: pickle.dump(states, sink), chunk_bytes=UNHASHED)
+        atomic_write(path, partial(write_pickled, states), chunk_bytes=UNHASHED)
 
     def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""

@@ -16,15 +16,17 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
-from aggregation.vector_pool import empty_like
+from aggregation.vector_pool import in_pieces
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.metrics import Function, Metrics, metrics_in
+from peer.script.pinning import PinnedVectors
 from peer.script.privacy_guard import PrivacyGuard
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
 from peer.status.device import PrivacyStatus
+from peer.store.tensor_file import snapshot_size
 from peer.train.client.notices import DOUBTED_SCORE, LATE_PRUNING, UNLIKE_MASKS, NoticeHook
 from peer.train.client.protocol import MAX_TEXT
 from peer.train.failures import describe_error, traceback_tail
@@ -65,6 +67,8 @@ class ScriptLoop(GradientOracle):
         self._quantizers = list(quantizers_in(script.model).values())
         self._on_notice = on_notice
         self._doubt = ""
+        self.vectors = PinnedVectors(script.model, snapshot_size(space.width))
+        self._taken: _Taken | None = None  # the vector that equals the module, until either changes
         self.stretch = 1.0  # the factor of this round's progress
         self.progress: dict[ParamSpace, Tensor] = {}  # of each piece in its last round with steps, bfloat16
         self.has_local_model = False  # the module has steps that later pieces will send
@@ -79,13 +83,21 @@ class ScriptLoop(GradientOracle):
         return torch.ones(len(t), dtype=torch.float64)
 
     def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
-        """Copy the script's model into `st["x"]` [1, D], unless `H` is 0. Return the mean loss, float64 [1]."""
+        """Replace `st["x"]` [1, D] with the script's model, unless `H` is 0. Return the mean loss, float64 [1].
+
+        The former vector never changes. So it needs no copy, although it may be the iterate or a part of a checkpoint.
+        """
+        start_1D = st["x"]
+        x_1D = self.vectors.empty_like(start_1D)
         if H.any():
             with self.naming_changes():
                 if self.guard is not None:
                     self.guard.check()
                 self._forget_soft_masks()
-                self._take_model(st["x"][0], ctx.space)
+                self._take_model(start_1D[0], x_1D[0], ctx.space)
+        else:
+            x_1D.copy_(start_1D)
+        st["x"] = x_1D
         return torch.tensor([self.mean_loss], dtype=torch.float64)
 
     @property
@@ -93,19 +105,20 @@ class ScriptLoop(GradientOracle):
         """The mean loss of this round's steps."""
         return float(self.sum_of_losses) / max(1, self.num_steps)
 
-    def _take_model(self, x: Tensor, space: ParamSpace) -> None:
-        """Go bundle by bundle, so that the passes stay in the cache. New memory would cost more than all of them."""
+    def _take_model(self, start: Tensor, x: Tensor, space: ParamSpace) -> None:
+        """Write the module into `x`, with its stretched progress since `start`."""
+        space.flatten(self._model, out=x)
         is_kept = bool(self.num_steps) or space not in self.progress
         if space not in self.progress:
             self.progress[space] = torch.empty_like(x, dtype=torch.bfloat16)
-        spare = empty_like(x)
-        for columns, bundle in space.bundles:
-            progress = torch.neg(x[columns], out=spare[: bundle.width])
-            progress += bundle.flatten(self._model, out=x[columns])
-            for span in bundle.parameters if self.stretch > 1 else ():
-                x[columns][span].add_(progress[span], alpha=self.stretch - 1)
-            if is_kept:
-                self.progress[space][columns] = progress.mul_(self.stretch) if self.stretch != 1 else progress
+        for spans, is_stretched in ((space.parameters, self.stretch > 1), (space.buffers, False)):
+            for piece in in_pieces(*spans):
+                progress = x[piece] - start[piece]
+                if is_stretched:
+                    x[piece].add_(progress, alpha=self.stretch - 1)
+                if is_kept:
+                    self.progress[space][piece] = progress.mul_(self.stretch) if self.stretch != 1 else progress
+        self._taken = _Taken(x) if space is self._space and self.stretch <= 1 else None
 
     def begin_round_of_script(self) -> None:
         """Count the steps and the losses from now on."""
@@ -113,14 +126,21 @@ class ScriptLoop(GradientOracle):
         if self.guard is not None:
             self.guard.begin_round()
 
+    def forget_taken(self) -> None:
+        """Call this before the script may change its module."""
+        self._taken = None
+
     def privacy_status(self) -> PrivacyStatus | None:
         return None if self.guard is None else self.guard.budget.status()
 
     def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
         """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""
+        is_loaded = self._taken is not None and self._taken.matches(x)
+        self._taken = None
         with self.naming_changes(), rewriting(self._model):
             self._forget_soft_masks()
-            (space or self._space).unflatten_(self._model, x)
+            if not is_loaded:
+                (space or self._space).unflatten_(self._model, x)
             self._settle_masks()
             for quantizer in self._quantizers:
                 renew_zero_point(quantizer)
@@ -225,6 +245,16 @@ class ScriptLoop(GradientOracle):
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
+
+
+class _Taken:
+    """A vector with its present values."""
+
+    def __init__(self, x: Tensor) -> None:
+        self._x, self._version = x, x._version  # noqa: SLF001  torch's only count of writes
+
+    def matches(self, x: Tensor) -> bool:
+        return x.data_ptr() == self._x.data_ptr() and x._version == self._version  # noqa: SLF001  as above
 
 
 class ScriptEvaluator:

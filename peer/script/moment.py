@@ -2,15 +2,17 @@
 
 import dataclasses
 import io
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
-from peer.script.copies import tensors_in
+from peer.script.copies import copied_to_memory, is_large, tensors_in
 from peer.script.position.hyperparameters import Hyperparameters, Numbers
 from peer.script.position.place import Place
 from peer.script.position.schedules import Mark
 from peer.script.restoring import Placement
+from peer.script.saved_states import SavedState
 
 NUM_FIELDS = 11  # in the file, before the placement
 
@@ -37,15 +39,24 @@ class Moment(NamedTuple):
         return records[-1]._replace(trainable=trainable) if records else None
 
     def dumped(self, device: str) -> bytes:
-        """The file names none of our classes, so they can move. `device` is that of the model."""
+        """Return the saved form. `device` is that of the model."""
+        file = io.BytesIO()
+        torch.save(self._plain(device), file)
+        return file.getvalue()
+
+    def for_later(self, device: str) -> SavedState:
+        """Return the saved form. A large state is only copied, and a thread can then serialise it."""
+        copy = copied_to_memory(self._plain(device)) if is_large(self.states) else None
+        return self.dumped(device) if copy is None else partial(torch.save, copy)
+
+    def _plain(self, device: str) -> tuple[Any, ...]:
+        """Return the fields of the file. They name none of our classes, so those can move."""
         place, states, *records = self
         plain = [None if one is None else tuple(one) for one in records]
         fields = place.steps, states, dataclasses.asdict(place), *plain
         # An optimizer moves its moments itself. A second copy of them may not fit on the GPU.
         moments = [one.get("state") for one in states or () if isinstance(one, dict) and "param_groups" in one]
-        file = io.BytesIO()
-        torch.save((*fields, Placement.of(fields, device, on_cpu=tensors_in(moments))._asdict()), file)
-        return file.getvalue()
+        return *fields, Placement.of(fields, device, on_cpu=tensors_in(moments))._asdict()
 
     @classmethod
     def loaded(cls, dumped: bytes, device: str) -> Moment:

@@ -19,6 +19,7 @@ from peer.script.observer.batches import SampleCounter
 from peer.script.observer.freezing import Norms, ScriptFreezer
 from peer.script.observer.optimizers import ScriptOptimizers
 from peer.script.position.place import Guidance
+from peer.script.saved_states import SavedState
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
@@ -114,6 +115,10 @@ class ScriptProcess:
     def dump_states(self) -> list[bytes]:
         """Return the different loop states of the script's processes."""
         return [self.state.dump()]
+
+    def dump_states_later(self) -> Sequence[SavedState]:
+        """Like `dump_states`, for a thread that writes them."""
+        return [self.state.dump_later()]
 
     def dump_phase_starts(self) -> list[bytes]:
         """Like `dump_states`, for the start of the present phase."""

@@ -33,6 +33,7 @@ from peer.script.process import (
     swapped,
     unwrap_model,
 )
+from peer.script.saved_states import SavedState
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
 from peer.train.failures import Attempt
@@ -138,6 +139,9 @@ class LeaderRank(ScriptProcess):
             return super().dump_states()
         self._group.send(RankCommand.SAVE)
         return self._group.collect(self.state.dump())
+
+    def dump_states_later(self) -> Sequence[SavedState]:
+        return self.dump_states() if self._group.is_sharded else super().dump_states_later()
 
     def dump_phase_starts(self) -> list[bytes]:
         if not self._group.is_sharded:

@@ -3,7 +3,7 @@
 import contextlib
 import hashlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
 
@@ -17,6 +17,7 @@ from peer.script.description import ScriptDescriber
 from peer.script.files import FIRST_MODEL, ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.script.loop import ScriptLoop
 from peer.script.process import ScriptProcess
+from peer.script.saved_states import SavedState
 from peer.script.trainer import ScriptTrainer
 from peer.system.atomic import atomic_write
 from peer.train.client.outcome import ScriptEndRecord
@@ -118,12 +119,12 @@ class SavedLoop:
         """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
         revision = self._site.state.revision
         with heartbeats(self._heartbeat, "saving"):
-            states = self._site.dump_states() if with_state and revision != self._revision else []
+            states = self._site.dump_states_later() if with_state and revision != self._revision else []
             layout = replace(self._layout, losses=self._exported_buffers()) if with_state else self._layout
         layout = replace(layout, unmixed=self._loop.statistics.unmixed, masks=tuple(self._loop.masks))
         return partial(self._write, states, revision, layout, end)
 
-    def _write(self, states: list[bytes], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:
+    def _write(self, states: Sequence[SavedState], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:
         try:
             if states:
                 self.files.write_states(states)

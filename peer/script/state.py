@@ -26,6 +26,7 @@ from peer.script.position.loaders import saves_its_pass
 from peer.script.position.new_rates import Stretch
 from peer.script.position.plateaus import Plateaus
 from peer.script.restoring import load_optimizer
+from peer.script.saved_states import SavedState
 from peer.train.failures import Attempt
 from peer.train.hardware.defaults import script_defaults
 from peer.train.oracles.base import ignore
@@ -130,9 +131,16 @@ class LoopState:
         self.revision += 1
 
     def dump(self) -> bytes:
+        return self._saved(Moment.dumped)
+
+    def dump_later(self) -> SavedState:
+        """Do the same as `dump`, but only copy a large state."""
+        return self._saved(Moment.for_later)
+
+    def _saved[T](self, save: Callable[[Moment, str], T]) -> T | bytes:
         moment = self._at_start or self._loaded or self._moment(lambda state: state)
         with script_defaults():
-            return moment if isinstance(moment, bytes) else moment.dumped(self._device)
+            return moment if isinstance(moment, bytes) else save(moment, self._device)
 
     @property
     def has_phase_start(self) -> bool:

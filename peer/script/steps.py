@@ -142,7 +142,7 @@ class ScriptSteps(LocalSteps):
     def begin_at(self, store: Store) -> bool:
         """Give the script the model and the squares with which its next steps start. Return whether it has any."""
         self.loop.load(store.get(ITERATE, store["x"])[0])
-        self.squares.write(self._learner.state.store, self._learner.space)
+        self.squares.take_saved_copy(self._learner.state.store)
         self._begin_steps()
         self._process.broadcast(RankCommand.BEGIN_STEPS)
         return True
@@ -197,7 +197,11 @@ class ScriptSteps(LocalSteps):
 
     def before_mix(self, mix: MixInput) -> MixInput:
         self._follow_plan()
+        self.squares.before_mix(has_steps_left=not (self.has_loop_ended or self.loop.has_exited))
         return mix
+
+    def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  held squares need no models
+        self.squares.after_mix()
 
     def duration(self, run_s: float) -> float:  # noqa: ARG002  the script has run before
         return self._loop_s if self.loop.num_steps else 0.0
@@ -214,6 +218,8 @@ class ScriptSteps(LocalSteps):
         if self.slices is None:
             self.loop.stretch = self.length.stretch
         cap = self.growth.cap_for(self.loop.mean_loss)
+        self.loop.vectors.pin_iterate(store)
+        store["x"] = store.get(ITERATE, store["x"])  # the loop replaces it, and never writes into it
         with learner.seeded("training", round=gossip_step // learner.config.gossip_steps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
         if num_steps:

@@ -55,6 +55,7 @@ from peer.script.round_length import RoundLength
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.steps import FIRST_SCORE, CopyState, ScriptSteps
+from peer.script.threads import threads_to_mix
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.notices import UNFITTED_SCRIPT, NoticeHook
 from peer.train.client.requests import (
@@ -62,6 +63,7 @@ from peer.train.client.requests import (
     AverageModels,
     CheckSnapshot,
     Mix,
+    OutgoingFile,
     Train,
     TrainerOpened,
     TrainerRequest,
@@ -89,7 +91,6 @@ from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.saving import writes_in_place
 from peer.train.trainer.setup import (
     LoadedData,
     Setup,
@@ -171,6 +172,7 @@ class ScriptTrainer:
         self.following = self._steps.following
         self._is_hurried = is_hurried
         self._background = Background()
+        self._threads = 0 if self.learner.turns.has_pieces else threads_to_mix(config.train.threads, self.learner.x)
         self._slice_ends_at: float | None = None  # None: the script runs until the round's steps are done
         if config.script_fit == "off" and not script.is_client:
             on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared squares and no common start.")
@@ -238,15 +240,24 @@ class ScriptTrainer:
         self._background.discard()
         return self._answer(request)
 
-    @own_defaults()
     def _answer[A](self, request: TrainerRequest[A]) -> A:
+        try:
+            with own_defaults(self._threads):
+                return self._result(request)
+        finally:
+            self._loop.forget_taken()
+
+    def _result[A](self, request: TrainerRequest[A]) -> A:
         if not isinstance(request, ONLY_READING):
-            self._wait_for_checkpoint()
+            self.trainer.saver.before_changes()
         if isinstance(request, TrainFrom):  # `begin` has loaded the model
             return cast(A, self.trainer.do(Train(request.round, request.site)))
         if isinstance(request, AverageModels) and len(request.paths) == 1 and self._samples_members:
             self.trainer.start_from(request.paths[0], self.learner.state.gossip_step)  # it may be the final model
         return self.trainer.do(request)
+
+    def write_whole(self, snapshot: bytes) -> OutgoingFile:
+        return self.trainer.write_whole(snapshot)
 
     @own_defaults()
     def close(self) -> None:
@@ -467,17 +478,11 @@ class ScriptTrainer:
         """Whether each round starts from a received model, so that the trainer's own is not the swarm's."""
         return not traits_of(self.learner.config.protocol).all_members_train
 
-    def _wait_for_checkpoint(self) -> None:
-        """Call this before the store changes."""
-        if writes_in_place(self.learner):
-            with self.trainer.saver.stops:
-                self.trainer.saver.writer.wait()
-
     def _begin_round(self, *, is_sampled: bool) -> bool:
         state, steps = self.learner.state, self._steps
         if steps.has_loop_ended and not steps.has_unsent_steps:
             if not state.trained:
-                self._wait_for_checkpoint()
+                self.trainer.saver.before_changes()
                 self.trainer.part(EarlyEnd).replace_steps(is_sampled=is_sampled)
             state.begin(state.gossip_step, trained=True)
         if not state.trained and self.following.sits_out():

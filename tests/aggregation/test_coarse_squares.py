@@ -13,6 +13,7 @@ from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.sites import Weighting
+from aggregation.stages.pieces import Piece
 from aggregation.store import MessageLayout, Store
 from peer.inference.records import recognised
 from peer.system.atomic import atomic_write
@@ -20,7 +21,7 @@ from peer.system.native import MIXING
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.trainer.snapshots import MultiChannelFormat
 from tests.aggregation.stages import features
-from tests.aggregation.stages.test_momentum import ADAM, Member
+from tests.aggregation.stages.test_momentum import ADAM, SPACE, Member
 
 RECORDS = {
     "pixels": lambda: torch.rand(20, 48),
@@ -154,7 +155,7 @@ def test_only_corrected_data_restarts_adam_and_ends_the_wrong_scale(slope, steps
         if round == 2:
             watch.note_new_data()
         member.train(round, slope if round < 2 else 1.0, 90.0)
-        watch.note_steps(member.method.algorithm, before, member.store)
+        watch.note_steps(member.method.algorithm, before, member.store, Piece(0, slice(0, 2), SPACE))
         member.mix(round, member.method.outbox(member.store, member.ctx(round), None))
         assert round != 1 or watch.health.scale == 64 * slope
     assert (watch.health.scale, member.store[STEPS]) == (64, steps)

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from aggregation import vector_pool
-from aggregation.algorithms import coarse_squares
 from aggregation.algorithms.coarse_squares import exponents_of, powers_of_two
 from aggregation.method import Composition
 from aggregation.mixers import kernels
@@ -69,8 +68,7 @@ def test_rounds_have_the_same_bits_without_a_compiler(monkeypatch, size, adam, s
     method = Composition(step=ComponentSpec("adam", adam)).build(features=in_effect)
     monkeypatch.setattr(kernels, "_library", None)
     in_torch = state_after_rounds(method, size, stride)
-    for module in (vector_pool, coarse_squares):
-        monkeypatch.setattr(module, "PIECE_ENTRIES", 1500)
+    monkeypatch.setattr(vector_pool, "PIECE_ENTRIES", 1500)
     kernels.use(called := Recorder())
     in_c = state_after_rounds(method, size, stride)
     assert [name for name in in_torch if in_torch[name] != in_c[name]] == []

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from peer.errors import ConfigError, MurmurationError, StoreError, TrainerError, UnfitDataError
-from peer.train.client.requests import TrainerOpened, TrainerRequest
+from peer.train.client.requests import OutgoingFile, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import as_trainer_error
 from peer.train.trainer.kinds import new_trainer
@@ -42,6 +42,12 @@ class InlineExecutor:
 
     async def do[A](self, request: TrainerRequest[A]) -> A:
         return await self._run(lambda: self._opened().do(request))
+
+    async def write_whole(self, snapshot: bytes) -> OutgoingFile:
+        await trio.lowlevel.checkpoint()
+        if self._trainer is None:
+            raise StoreError("the trainer has stopped")
+        return self._trainer.write_whole(snapshot)
 
     def hurry(self) -> None:
         """Do nothing, because a request blocks its caller until it is done."""

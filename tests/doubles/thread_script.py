@@ -55,6 +55,9 @@ class _Channel(DaemonChannel):
         while self._process.inbox:
             self._take(self._process.inbox.popleft())
 
+    def _start(self, work):
+        work()
+
     def _pause(self, most_s):
         self._process.pause(most_s)
 
@@ -105,7 +108,7 @@ class ThreadProcess:
         self.progress = self.returncode = None
         self._output, self._on_report = output, on_report
         self._answer, self._last_id, self._pause_s, self._error = None, 0, 0.0, None
-        self._is_killed = False
+        self._is_killed, self._beside = False, {}
         self.cpu_s = 0.0  # a script that computes raises this
         self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
         self._sent, self._reported = trio.Event(), trio.Event()
@@ -165,6 +168,8 @@ class ThreadProcess:
                 self._output.notice(report.event, report.detail)
             elif isinstance(report, protocol.ScriptNews):
                 self._on_report(report)
+            elif getattr(report, "id", None) in self._beside:
+                self._beside[report.id] = report
             elif isinstance(report, protocol.CommandFailed):
                 raise RuntimeError(f"{report.message}\n{report.traceback}")
             elif isinstance(report, protocol.CommandDone):
@@ -213,6 +218,13 @@ class ThreadProcess:
                 return "has exited"
             await self._reported.wait()
         return self._answer
+
+    async def call_beside(self, command):
+        self._beside[command.id] = ""
+        self.send(command)
+        while not self._beside[command.id] and self.returncode is None:
+            await self._reported.wait()
+        return self._beside[command.id] or "has exited"
 
     async def until_exit(self, patience=None):
         with trio.move_on_after(patience.most_s if patience else math.inf):

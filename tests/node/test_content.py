@@ -4,6 +4,7 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -23,7 +24,7 @@ from peer.status.content import CallProgress, CidRequest
 from peer.store.content import Describe
 from peer.store.content_index import FETCHED, POINTED, PROVIDED
 from peer.store.dag import Root, parse_root_cid, sign_root
-from peer.train.client.requests import TrainerOpened
+from peer.train.client.requests import OutgoingFile, TrainerOpened
 from tests.node.harness import SPACE, SWARM, InProcessPeer, MemorySwarm, memory_swarm
 
 OPENED = TrainerOpened(SPACE, 1, 4, 10, 0, 0, "none", False, 0.0)
@@ -270,7 +271,7 @@ async def test_the_pointer_follows_at_its_own_pace(tmp_path: Path, autojump_cloc
         for round in range(int(3.5 * POINT_PAUSE_S)):
             path = tmp_path / f"{round}"
             path.write_bytes(b"%4d" % round)
-            content.point_to(path, described(a.identity, round), round)
+            content.point_to(AsyncMock(return_value=OutgoingFile(path, 4)), described(a.identity, round), round)
             await trio.sleep(0.1)
             (tmp_path / f"{round - 1}").unlink(missing_ok=True)
             await trio.sleep(0.93)

@@ -1,11 +1,17 @@
 """Decides whether a device fetches a snapshot whole, or only its change (`aggregation.codecs.deltas`).
 
     author ──ChangeOffer──▶ receiver      just before each `Offer` or `SumOffer` of a snapshot that has a change
+           ◀─WholeRequest──               if the receiver needs a deferred snapshot itself
+           ───WholeOffer──▶               when the author has written and hashed it
 
 Both files give the same values. The receiver fetches the change if it has the same base, and otherwise the snapshot.
 So a member that joins, restarts or misses a round needs no message of its own. A lost `ChangeOffer` costs only time.
+
+The author of a *deferred* snapshot has not written it. So its manifest has a `deferred_name` in place of the digest.
+Release 0.11.0 cannot ask for such a snapshot, and none is deferred while that release is linked.
 """
 
+import hashlib
 from typing import TYPE_CHECKING
 
 from peer.core.messages import Count, Digest, Message, PeerId
@@ -14,6 +20,8 @@ if TYPE_CHECKING:
     from peer.core.rounds.hops import HopCore
 
 MAX_OFFERS = 4096  # that are remembered, of all peers together
+DEFERRED = bytes(12)  # begins the name of a deferred snapshot
+DEFERS_FROM = (0, 12)  # the first release that can fetch one
 
 
 class ChangeOffer(Message, frozen=True):
@@ -24,6 +32,24 @@ class ChangeOffer(Message, frozen=True):
     base: Digest
     sha256: Digest
     size_bytes: Count
+
+
+class WholeRequest(Message, frozen=True):
+    """Asks the author of a deferred snapshot for its file. The receiver repeats this until it has the answer."""
+
+    snapshot: Digest
+
+
+class WholeOffer(Message, frozen=True):
+    """Names the file of a deferred snapshot. None: the author cannot write it."""
+
+    snapshot: Digest
+    sha256: Digest | None = None
+
+
+def deferred_name(change: Digest, number: int) -> Digest:
+    """Return the name of the snapshot with this change. `number` counts the author's, because a change may repeat."""
+    return DEFERRED + hashlib.sha256(change + number.to_bytes(8)).digest()[len(DEFERRED) :]
 
 
 class ChangeOffers:

@@ -3,12 +3,23 @@
 import trio
 
 from peer.core.messages import Digest, FileRequest, Message, Offer, PeerId, SumOffer
-from peer.core.rounds.deltas import ChangeOffer, ChangeOffers, base_is_coming
+from peer.core.rounds.deltas import (
+    DEFERRED,
+    DEFERS_FROM,
+    ChangeOffer,
+    ChangeOffers,
+    WholeOffer,
+    WholeRequest,
+    base_is_coming,
+    deferred_name,
+)
 from peer.core.rounds.hops import HopCore
+from peer.learning.parts.wholes import Wholes
 from peer.learning.protocols.snapshot_files import WholeFiles
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.train.client.requests import SnapshotWritten
+from peer.store.content import Describe
+from peer.train.client.requests import ChangeFile, SnapshotWritten
 
 
 class ChangeFiles(WholeFiles):
@@ -22,14 +33,32 @@ class ChangeFiles(WholeFiles):
         self._progress = supervisor.progress
         self._core = core
         self._offers = ChangeOffers()
+        self._wholes = Wholes(node, supervisor.executor)
+        self._num_deferred = 0
         self._newest: ChangeOffer | None = None  # of this device
         self._mixed = trio.Event()  # set and replaced after each mix
 
     async def keep(self, written: SnapshotWritten) -> None:
         if (change := written.change) is not None:
-            sha256 = await self._cache.add_difference(change.path, self._nursery, self._cache.kept_own, change.chunks)
-            self._newest = ChangeOffer(written.sha256, self._core.gossip_step, change.base, sha256, change.size_bytes)
-            self._offers.add_own(self._newest, self._cache.kept_own)
+            self._offer(written.sha256, change, await self._stored(change))
+
+    async def defer(self, written: SnapshotWritten, describe: Describe) -> bytes | None:
+        """A model that was trained alone is kept for good, so it needs its file."""
+        if written.change is None or written.is_alone or self._links.has_release_before(DEFERS_FROM):
+            return None
+        sha256 = await self._stored(written.change)
+        self._num_deferred += 1
+        name = deferred_name(sha256, self._num_deferred)
+        self._wholes.add(name, written.deferred, describe)
+        self._offer(name, written.change, sha256)
+        return name
+
+    async def _stored(self, change: ChangeFile) -> Digest:
+        return await self._cache.add_difference(change.path, self._nursery, self._cache.kept_own, change.chunks)
+
+    def _offer(self, snapshot: Digest, change: ChangeFile, sha256: Digest) -> None:
+        self._newest = ChangeOffer(snapshot, self._core.gossip_step, change.base, sha256, change.size_bytes)
+        self._offers.add_own(self._newest, self._cache.kept_own)
 
     def before_sending(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Offer | SumOffer) and (offer := self._offers.own(message.manifest.sha256)) is not None:
@@ -38,10 +67,14 @@ class ChangeFiles(WholeFiles):
     def takes(self, message: Message, sender: PeerId) -> bool:
         if isinstance(message, ChangeOffer):
             self._offers.receive(message, sender)
-        return isinstance(message, ChangeOffer)
+        elif isinstance(message, WholeRequest | WholeOffer):
+            self._wholes.receive(message, sender)
+        else:
+            return False
+        return True
 
     def as_snapshot_request(self, want: FileRequest) -> FileRequest:
-        snapshot = self._offers.snapshot_of(want.sha256)
+        snapshot = self._offers.snapshot_of(want.sha256) or self._cache.name_of(want.sha256)
         return want if snapshot is None else FileRequest(want.request_id, snapshot)
 
     def note_mixed(self) -> None:
@@ -56,6 +89,9 @@ class ChangeFiles(WholeFiles):
         if offer is not None and offer.base == self._base and offer.size_bytes <= core.config.max_model_bytes:
             await super().fetch(peer, FileRequest(want.request_id, offer.sha256), offer.size_bytes)
             core.delivery.counts.changes_received += 1
+        elif want.sha256.startswith(DEFERRED):
+            sha256 = await self._wholes.digest_of(peer, want.sha256)
+            await super().fetch(peer, FileRequest(want.request_id, sha256), size_bytes)
         else:
             await super().fetch(peer, want, size_bytes)
 

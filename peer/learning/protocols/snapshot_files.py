@@ -16,7 +16,7 @@ from peer.net.content.download import FetchSpec
 from peer.node.node import Node
 from peer.node.snapshot_cache import HeldSnapshot
 from peer.store.content import Describe
-from peer.train.client.requests import CheckSnapshot, SnapshotWritten, TrainerRequest
+from peer.train.client.requests import CheckSnapshot, Executor, OutgoingFile, SnapshotWritten, TrainerRequest
 
 
 class SnapshotFiles(Protocol):
@@ -24,6 +24,10 @@ class SnapshotFiles(Protocol):
 
     async def keep(self, written: SnapshotWritten) -> None:
         """Store the further files that belong to a local snapshot. Raises `StoreError`."""
+
+    async def defer(self, written: SnapshotWritten, describe: Describe) -> bytes | None:  # noqa: ARG002  by default never
+        """Offer a deferred snapshot without its file, and return its name. None: it needs one. Raises `StoreError`."""
+        return None
 
     async def fetch(self, peer: PeerId, want: FileRequest, size_bytes: int) -> None:
         """Fetch a snapshot, and hold it until `arrived` or `discard`. Raises `FetchError`, `StoreError`."""
@@ -64,6 +68,13 @@ async def fetch_file(node: Node, peer: PeerId, sha256: bytes, request_id: int, s
     """Fetch one file of an exchange from `peer`. Raises `FetchError`, `StoreError`."""
     stored = await node.fetcher.fetch(FetchSpec(sha256, request_id, size_bytes, durable=False), [peer])
     return await node.snapshot_cache.hold(stored)
+
+
+async def file_of(written: SnapshotWritten, executor: Executor) -> OutgoingFile:
+    """Return the file of a local snapshot. Raises `StoreError`."""
+    if written.deferred:
+        return await executor.write_whole(written.deferred)
+    return OutgoingFile(written.path, written.size_bytes, written.chunks)
 
 
 class WholeFiles(SnapshotFiles):
@@ -123,13 +134,16 @@ class SnapshotWriter:
     async def write(
         self, request: TrainerRequest[SnapshotWritten], gossip_step: int, files: SnapshotFiles
     ) -> SnapshotWritten:
-        """Have the trainer write a snapshot, and add it to the content store. `sha256` becomes its digest there."""
+        """Have the trainer write a snapshot, and add it to the content store. `sha256` becomes its name there."""
 
         async def write_and_add() -> SnapshotWritten:  # one turn of the trainer, so that no check runs in between
             written = await self._supervisor.executor.do(request)
             describe = self.describe(written, gossip_step)
-            digest = await self._node.snapshot_cache.add_own(written.path, describe, written.chunks, self._node.nursery)
-            written = msgspec.structs.replace(written, sha256=digest)
+            if written.deferred and (name := await files.defer(written, describe)) is not None:
+                return msgspec.structs.replace(written, sha256=name)
+            file = await file_of(written, self._supervisor.executor)
+            digest = await self._node.snapshot_cache.add_own(file.path, describe, file.chunks, self._node.nursery)
+            written = msgspec.structs.replace(written, path=file.path, sha256=digest, chunks=file.chunks, deferred=b"")
             await files.keep(written)
             return written
 

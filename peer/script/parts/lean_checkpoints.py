@@ -1,7 +1,7 @@
-"""Gives a large script's checkpoint 2.5 times the size of its model, instead of eight times. Imports torch.
+"""Gives a large script's checkpoint 2.25 times the size of its model, instead of six times. Imports torch.
 
     exact         the shared model, and the base of the changes
-    one byte      Adam's squares and the shared ones, as powers of two; messages are coarser than that
+    one byte      the shared squares, and with pieces the copy of Adam's, as powers of two; messages are coarser
     left out      the last mean, the error of the rounding, and the part of the squares that mixing has added
 
 So the first round after a restart has no momentum, as for a member that has missed rounds. One round later, the member
@@ -18,7 +18,7 @@ from torch import Tensor
 from aggregation.algorithms.coarse_squares import exponents_of, powers_of_two, rounded
 from aggregation.algorithms.shared_squares import ADDED, SHARED, SQUARES
 from aggregation.codecs.deltas import ERROR
-from aggregation.stages.best_model import MEAN, MIXES
+from aggregation.stages.best_model import MEAN, MEANS, MIXES
 from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND
 from aggregation.store import SPAN_MARK, Store
 from aggregation.vector_pool import in_pieces
@@ -45,8 +45,8 @@ class _Exponents:
         self.nbytes = len(self._squares_D)
 
     def __iter__(self) -> Iterator[memoryview]:
-        for piece in in_pieces(slice(0, self.nbytes)):
-            yield exponents_of(rounded(self._squares_D[None, piece], octaves=1))[0].numpy().data
+        for piece in in_pieces(slice(0, self.nbytes), device=self._squares_D.device):
+            yield exponents_of(rounded(self._squares_D[None, piece], octaves=1))[0].cpu().numpy().data
 
 
 class LeanCheckpoints(Part):
@@ -61,6 +61,7 @@ class LeanCheckpoints(Part):
     def _prepare(self, state: TrainerState) -> TensorFile:
         """Make room for a checkpoint, and return its content."""
         learner, config = self._learner, self._learner.config
+        self._writer.left_out = ()
         if not (config.features.changes and is_large_script(learner)):
             return checkpoint_file(state)
         if config.keep <= StoreSettings().keep:
@@ -74,15 +75,16 @@ class LeanCheckpoints(Part):
         store = Store({name: one for name, one in state.store.items() if name not in (ERROR, ADDED, *IN_BYTES)})
         if not (config.features.running_mean or is_near_end):
             _forget_last_mean(store)
+        self._writer.left_out = state.store.keys() - store.keys() - IN_BYTES.keys()
         return TensorFile(tensor_data(checkpoint_tensors(replace(state, store=store))) | squares)
 
 
 def _forget_last_mean(store: Store) -> None:
-    """Remove both copies of the last mean, and reset their counters. No tensor changes in place."""
+    """Remove the last mean and an unused running one, and reset their counters. No tensor changes in place."""
     for name in list(store):
         if name in (LAST_MEAN, MEAN):
             del store[name]
-        elif name.partition(SPAN_MARK)[0] in (NEXT_ROUND, MIXES):
+        elif name.partition(SPAN_MARK)[0] in (NEXT_ROUND, MIXES, MEANS):
             store[name] = torch.zeros_like(store[name])
 
 

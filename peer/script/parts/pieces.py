@@ -131,7 +131,7 @@ class ScriptInPieces(ScriptSteps):
         self.loop.load(local_C, piece.space)
         if not self.has_loop_ended:
             with store.within(piece.span) as part:
-                self.squares.write(part, piece.space)
+                self.squares.write_piece(part, piece.space)
 
     def _send(self, piece: Piece, gossip_step: int, store: Store) -> bool:
         """Give the method the script's steps on `piece`. Return False if they have diverged, and are dropped."""

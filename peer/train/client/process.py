@@ -15,13 +15,14 @@ import msgspec
 import structlog
 import trio
 
+from peer.core.messages import Digest
 from peer.errors import NO_CAUSE, StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.notices import NoticeHook, Topic
 from peer.train.client.output import OutputSplitter
 from peer.train.client.prewarming import PrewarmedTrainer
-from peer.train.client.requests import AnyRequest, TrainerOpened, TrainerRequest
+from peer.train.client.requests import AnyRequest, OutgoingFile, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.client.worker_process import Answer, WorkerProcess
 from peer.train.failures import cause_of_exit, describe_exit
@@ -125,6 +126,15 @@ class ProcessExecutor:
         command = self._command_for(self._worker, request)
         answer: A = await self._call(self._worker, command, request.answer_type())
         return answer
+
+    async def write_whole(self, snapshot: Digest) -> OutgoingFile:
+        if (worker := self._worker) is None or self.state == "starting":
+            raise StoreError("the trainer has stopped")
+        answer = await worker.call_beside(protocol.WriteWhole(worker.next_id(), snapshot))
+        if not isinstance(answer, protocol.CommandDone):
+            raise StoreError(f"the trainer {answer}" if isinstance(answer, str) else answer.message)
+        file: OutgoingFile = protocol.decode_result(answer.result, OutgoingFile)
+        return file
 
     def hurry(self) -> None:
         if self._worker is not None and self.state != "starting":

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
+from peer.core.messages import Digest
 from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
@@ -63,6 +64,12 @@ class Hurry(Command, frozen=True, tag=True):
     """End the current or the next slice of local steps early. It has no answer."""
 
 
+class WriteWhole(Command, frozen=True, tag=True):
+    """Write a deferred snapshot in a thread, while other commands go on. The answer is an `OutgoingFile`."""
+
+    snapshot: Digest
+
+
 class ScoreAnswer(Command, frozen=True, tag=True):
     """Answers a script's `ScoreQuestion`."""
 
@@ -91,7 +98,7 @@ class Close(Command, frozen=True, tag=True):
     is_urgent: bool = False  # it repeats an unanswered one, so a script must not wait for its next `swarm.step`
 
 
-AnyCommand = OpenTrainer | RunRequest | Hurry | ScoreAnswer | RoleAnswer | EndTraining | Release | Close
+AnyCommand = OpenTrainer | RunRequest | WriteWhole | Hurry | ScoreAnswer | RoleAnswer | EndTraining | Release | Close
 
 
 class WorkerMessage(msgspec.Struct, frozen=True, tag=True):

@@ -99,6 +99,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     steps_s: float | None = None  # the time of the local steps of this request; None: unknown
     saving_s: float = 0.0  # the time that this request has waited for a checkpoint
     repeats_accuracy: bool = False  # `accuracy` was not measured on this round's model before mixing
+    deferred: bytes = b""  # if set, there is no file yet, and `Executor.write_whole(deferred)` writes it
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -289,6 +290,12 @@ class Executor(Protocol):
 
     async def do[A](self, request: TrainerRequest[A]) -> A:
         """Run `request` and return its answer. May raise `peer.errors.StoreError`."""
+
+    async def write_whole(self, snapshot: Digest) -> OutgoingFile:
+        """Return the file of a deferred snapshot, which the trainer removes. It need not wait for other calls.
+
+        Raises `peer.errors.StoreError`, also if the trainer no longer has the snapshot.
+        """
 
     def hurry(self) -> None:
         """End the current or the next `ContinueSteps` early, because an exchange is waiting."""

@@ -15,6 +15,7 @@ from peer.errors import TrainerError
 from peer.system.socket_paths import short_path
 
 SOCKET_VARIABLE = "MURMURATION_TRAINER"
+ALL_CORES_VARIABLE = "MURMURATION_ALL_CORES"  # set if the site has not limited the threads of its script
 
 
 class ScriptSocket:

@@ -53,6 +53,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     has_versions: bool = False
     version_space: bytes = b""  # the hash of the newest version's layout when the daemon started, if there was one
     grows_store: bool = False  # `max_bytes` is no choice of the operator, so a script's large model may raise it
+    defers_snapshots: bool = False  # `Train` writes only the change, if there is one (`SnapshotWritten.deferred`)
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
     attacker: AttackerSettings = AttackerSettings()
     plugins: tuple[Path, ...] = ()  # Python files that register further components; they run first

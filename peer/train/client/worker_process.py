@@ -23,7 +23,7 @@ from peer.train.client import protocol
 from peer.train.client.liveness import ResourceUsage, SilenceTimeout, process_tree, usage_of
 from peer.train.client.output import OutputSplitter
 from peer.train.client.prewarming import WORKER, PrewarmedTrainer, spin_wait_environment
-from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket
+from peer.train.client.script_socket import ALL_CORES_VARIABLE, SOCKET_VARIABLE, ScriptSocket
 from peer.train.failures import describe_exit
 
 _READ_BYTES = 1 << 16
@@ -44,7 +44,8 @@ def search_path(python: Path) -> str:
 def _for_script(address: Path) -> dict[str, str]:
     """Return the extra environment of a script. Its `python` is the daemon's interpreter."""
     path = search_path(Path(sys.executable))
-    return {SOCKET_VARIABLE: str(address), "PYTHONUNBUFFERED": "1", "PATH": path} | spin_wait_environment()
+    cores = {} if "OMP_NUM_THREADS" in os.environ else {ALL_CORES_VARIABLE: "1"}
+    return {SOCKET_VARIABLE: str(address), "PYTHONUNBUFFERED": "1", "PATH": path} | cores | spin_wait_environment()
 
 
 class _AdoptedProcess:
@@ -118,6 +119,7 @@ class WorkerProcess:
         self._on_report = on_report
         self._frames = protocol.FrameDecoder()
         self._answer: protocol.CommandDone | protocol.CommandFailed | None = None  # the newest one
+        self._beside: dict[int, Answer] = {}  # by the id of a `call_beside`; "" until the answer
         self._last_id = self._num_reads = 0
         self._unsent = bytearray()  # frames that the socket has not taken yet
         self._reading, self._receiving = trio.Lock(), trio.Lock()
@@ -186,6 +188,18 @@ class WorkerProcess:
         """Send `command` and return its answer. If the process ends, hangs or misbehaves, return the reason."""
         why = await self._watched(partial(self._ask, command, patience))
         return self._answer if self._answer is not None and self._answer.id == command.id else why
+
+    async def call_beside(self, command: protocol.Command) -> Answer:
+        """Do the same as `call` for a command that overlaps with others. Only those detect a hang."""
+
+        async def ask() -> None:
+            self.send(command)
+            while not self._beside[command.id]:
+                await self._receive(SilenceTimeout(math.inf))
+
+        self._beside[command.id] = ""
+        why = await self._watched(ask)
+        return self._beside.pop(command.id) or why  # a cancelled call keeps its id, for its late answer
 
     async def until_exit(self, patience: SilenceTimeout) -> None:
         """Forward the output and the reports until the process ends or hangs."""
@@ -330,6 +344,8 @@ class WorkerProcess:
                 self._output.notice(report.event, report.detail)
             elif isinstance(report, protocol.ScriptNews):
                 self._on_report(report)
+            elif report.id in self._beside:
+                self._beside[report.id] = report
             else:
                 self._answer = report
 

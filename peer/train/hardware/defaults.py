@@ -9,11 +9,12 @@ import torch
 
 
 class _Defaults(NamedTuple):
-    """The settings that decide the type and the place of a new tensor."""
+    """The settings that decide the type and the place of a new tensor, and the threads that compute it."""
 
     dtype: torch.dtype
     device: torch.device
     autocast: torch.dtype | None  # on the CPU, where the trainer computes
+    threads: int = 0
 
 
 _OWN = _Defaults(torch.float32, torch.device("cpu"), None)
@@ -21,12 +22,12 @@ _of_script: ContextVar[_Defaults | None] = ContextVar("defaults", default=None)
 
 
 @contextmanager
-def own_defaults() -> Iterator[None]:
-    """Create tensors in float32 on the CPU, without autocast. This also works as a decorator."""
+def own_defaults(threads: int = 0) -> Iterator[None]:
+    """Create tensors in float32 on the CPU, without autocast. 0 keeps the threads. This also works as a decorator."""
     current = _current()
     token = _of_script.set(_of_script.get() or current)
     try:
-        with _changed(current, _OWN):
+        with _changed(current, _OWN._replace(threads=threads or current.threads)):
             yield
     finally:
         _of_script.reset(token)
@@ -46,7 +47,7 @@ def has_own_dtype() -> bool:
 def _current() -> _Defaults:
     autocast = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
     device = torch.empty(0).device  # `get_default_device` misses some ways to set it
-    return _Defaults(torch.get_default_dtype(), device, autocast)
+    return _Defaults(torch.get_default_dtype(), device, autocast, torch.get_num_threads())
 
 
 @contextmanager
@@ -56,6 +57,9 @@ def _changed(current: _Defaults, wanted: _Defaults) -> Iterator[None]:
         if wanted.dtype != current.dtype:
             torch.set_default_dtype(wanted.dtype)
             stack.callback(torch.set_default_dtype, current.dtype)
+        if wanted.threads != current.threads:
+            torch.set_num_threads(wanted.threads)
+            stack.callback(torch.set_num_threads, current.threads)
         if wanted.device != current.device:
             stack.enter_context(wanted.device)
         if wanted.autocast != current.autocast:

@@ -2,9 +2,10 @@
 
 import torch
 
+from aggregation.param_space import GPUS_ON_A_BUS
 from peer.errors import TrainerError
 from peer.train.client.notices import GPU_NOT_USED, NoticeHook, Topic
-from peer.train.failures import summary_of
+from peer.train.failures import Attempt, summary_of
 from peer.train.hardware.drivers import remedy, unused_gpu
 
 CPU = torch.device("cpu")
@@ -92,8 +93,19 @@ def device_for(
 
 def make_current(device: torch.device) -> None:
     """Make `device` the default GPU of this thread. Otherwise torch occupies GPU 0 for queries and pinned memory."""
-    if device.type in ("cuda", "xpu"):
+    if device.type in GPUS_ON_A_BUS:
         getattr(torch, device.type).set_device(device)
+
+
+def spare_bytes_on(device: torch.device) -> int:
+    """Return the memory of a GPU that stays free at this process's peak. It is 0 without a memory of its own."""
+    if device.type not in GPUS_ON_A_BUS:
+        return 0
+    module = getattr(torch, device.type)
+    spare_bytes = module.get_device_properties(device).total_memory - module.max_memory_allocated(device)
+    with Attempt():  # some drivers cannot count the memory of other programs
+        spare_bytes = min(spare_bytes, module.mem_get_info(device)[0])
+    return int(spare_bytes)
 
 
 def has_float64(device: torch.device) -> bool:

@@ -6,9 +6,10 @@ import torch
 
 from aggregation.algorithms import Algorithm
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SHARED, SQUARES, STEPS, SharedSquares
+from aggregation.stages.pieces import Piece
 from aggregation.steps.optimizers import Adam
 from aggregation.store import Store
-from aggregation.vector_pool import LARGE_BYTES, in_pieces
+from aggregation.vector_pool import LARGE_BYTES
 from peer.train.client.requests import GradientHealth
 
 REMEMBERED_ROUNDS = 10  # after steps that gave NaN, because not every round meets the faulty record
@@ -37,11 +38,11 @@ class GradientWatch:
         self._finite_rounds = 0
         self.health = GradientHealth(has_nan=True)
 
-    def note_steps(self, algorithm: Algorithm, before: Store, after: Store, span: slice | None = None) -> None:
+    def note_steps(self, algorithm: Algorithm, before: Store, after: Store, piece: Piece) -> None:
         """Measure the steps that led to `after`, and restart Adam there if corrected data has far smaller gradients.
 
         Adam would otherwise remember the wrong scale, and this site would hardly learn for thousands of steps.
-        If the model is sent in pieces, all members measure the one at `span`.
+        If the model is sent in pieces, all members measure the same `piece`.
         """
         self._finite_rounds += 1
         scale = None
@@ -50,17 +51,11 @@ class GradientWatch:
                 for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
                     after[name].zero_()
             is_due = self._has_new_data or self._num_rounds % LARGE_EVERY == 0 or after["x"].nbytes < LARGE_BYTES
-            with after.within(span or slice(0, after["x"].shape[1])) as measured:
-                scale = _rounded_root(_mean_square(algorithm, measured)) if is_due else self.health.scale
+            with after.within(piece.span) as measured:
+                scale = _rounded_root(algorithm.mean_square(measured, piece.space)) if is_due else self.health.scale
         self._num_rounds += 1
         self._has_new_data = False
         self.health = GradientHealth(scale, has_nan=self._finite_rounds < REMEMBERED_ROUNDS)
-
-
-def _mean_square(algorithm: SharedSquares, st: Store) -> float:
-    width = st["x"].shape[1]
-    pieces = (algorithm.local_squares(st, piece) for piece in in_pieces(slice(0, width)))
-    return sum(float(piece.sum(dtype=torch.float64)) for piece in pieces) / width
 
 
 def _is_outdated(before: Store, after: Store, beta2: float) -> bool:

@@ -264,6 +264,8 @@ class CheckpointWriter:
         self.period = 1  # rounds; only the start of a multiple of them is saved
         self.duration_s = 0.0  # of the last checkpoint
         self.content: Callable[[TrainerState], TensorFile] = checkpoint_file  # not for `begin_with_copy`
+        self.left_out: Collection[str] = ()  # the names in the store that the last `content` has not read
+        self.reading: Mapping[str, Tensor] = {}  # the tensors of a store that the thread of `begin` may still read
         self._config = config
         self._space = space
         self._on_progress = on_progress
@@ -332,7 +334,8 @@ class CheckpointWriter:
         if not is_large(state):
             return state.copy(into)
         unchanged = {*unchanged, *(name for name, tensor in state.store.items() if vector_pool.is_resting(tensor))}
-        if lacks_memory(state):
+        copied_bytes = sum(tensor.nbytes for name, tensor in state.store.items() if name not in unchanged)
+        if copied_bytes >= state.store["x"].nbytes and lacks_memory(state):
             with contextlib.suppress(OSError), heartbeats(self._on_progress, "saving"):
                 if shutil.disk_usage(self._config.folder).free >= FREE_STATES * _size_bytes(state):
                     return state.copy(mapped=copy_to_file(state.store, self._config.folder, unchanged))
@@ -392,6 +395,7 @@ class CheckpointWriter:
         self.wait()
         content, origin = self.content(state), self._origin(state)
         commit = partial(self._snapshots.commit, "checkpoint", content, origin, chunk_bytes=self._chunk_bytes(state))
+        self.reading = {name: tensor for name, tensor in state.store.items() if name not in self.left_out}
         self._start(commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
 
     def _draft(self, content: TensorFile, state: TrainerState) -> Draft:
@@ -416,6 +420,7 @@ class CheckpointWriter:
                 self.duration_s = self._written_s - self._begun_s
                 self.saved_before = self.saved
                 self.saved = place
+            self.reading = {}
 
         self._thread = threading.Thread(target=write, name="checkpoint")
         self._thread.start()

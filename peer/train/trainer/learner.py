@@ -247,7 +247,7 @@ class Learner:
 
     def note_steps(self, before: Store) -> None:
         """Measure the gradients of the local steps that have led from `before` to the state."""
-        self.gradients.note_steps(self.method.algorithm, before, self.state.store, self.turns.pieces[0].span)
+        self.gradients.note_steps(self.method.algorithm, before, self.state.store, self.turns.pieces[0])
 
     def note_divergence(self, gossip_step: int, x: Tensor, space: ParamSpace | None = None) -> None:
         """Report that local steps are undone, because they have led to the model `x`, or to a piece with `space`."""

@@ -82,7 +82,9 @@ class Mixing:
         channels = MessageLayout(learner.message.channels, learner.piece.space).unpack(mix.received.models)
         has_other_base_B = torch.tensor([mix.received.has_other_base])
         reach = None if learner.is_over(mix.gossip_step) else partial(self._reach, mix)
-        inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B, reach)
+        inbox = Inbox(
+            meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B, reach, mix.received.sent
+        )
         if any(mix.received.is_empty):
             inbox = replace(inbox, is_empty=torch.tensor([mix.received.is_empty]))
         self._check_labels(inbox, slots, ctx)

@@ -37,6 +37,7 @@ from peer.train.client.notices import NoticeHook
 from peer.train.client.requests import (
     Handlers,
     Mixed,
+    OutgoingFile,
     SavedCheckpoint,
     Slot,
     SnapshotVerdict,
@@ -50,6 +51,7 @@ from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.task import task_traits
 from peer.train.tensors import norm
 from peer.train.trainer.checkpoint import CheckpointId, TrainerState, heartbeats
+from peer.train.trainer.deferred import DeferredSnapshots
 from peer.train.trainer.learner import Learner, TrainingData, round_format
 from peer.train.trainer.local_steps import OwnSteps
 from peer.train.trainer.mixing import Mixing
@@ -103,6 +105,7 @@ class Trainer:
         self._is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
         try:
             self.saver = StateSaver(self.learner)
+            self.deferred = DeferredSnapshots(config.folder)
             self._has_resumed = self._resume()
         except StoreError as error:
             raise TrainerError(str(error)) from error
@@ -246,7 +249,8 @@ class Trainer:
         """
         self.train_once(gossip_step, site)
         round = gossip_step // self.learner.config.gossip_steps
-        trained = self._write_snapshot(*self.learner.outgoing(), self._unmixed_accuracy(round))
+        may_defer = self.learner.config.defers_snapshots
+        trained = self._write_snapshot(*self.learner.outgoing(), self._unmixed_accuracy(round), may_defer=may_defer)
         trained = msgspec.structs.replace(trained, repeats_accuracy=self._unmixed is None or self._unmixed[0] != round)
         with self.saver.stops:
             saved = self.saver.settled()
@@ -366,6 +370,10 @@ class Trainer:
         """Write a snapshot of the current model."""
         return self._write_snapshot(*self.learner.outgoing(), self.learner.accuracy())
 
+    def write_whole(self, snapshot: bytes) -> OutgoingFile:
+        """Return the file of a deferred snapshot. Any thread may call this. Raises `StoreError`."""
+        return self.deferred.write(snapshot)
+
     def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
         """Write the mean of the models in `paths` as a snapshot. Without `weights` it is uniform."""
         learner = self.learner
@@ -383,20 +391,28 @@ class Trainer:
         with heartbeats(self.learner.heartbeat, "looking at a model"):
             return self.learner.format.look(path, self.learner.judged)
 
-    def _write_snapshot(self, message: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
-        """Write `message` [1, W] as a snapshot."""
+    def _write_snapshot(
+        self, message: Tensor, ctx: Ctx, accuracy: float, *, may_defer: bool = False
+    ) -> SnapshotWritten:
+        """Write `message` [1, W] as a snapshot. With `may_defer`, one that has a change stays in memory."""
         learner, state = self.learner, self.learner.state
+        self.deferred.make_room()
         content = learner.format.written(state.store, learner.as_sent(message, ctx), ctx)
-        snapshot = self.saver.writer.write_snapshot(content, state)
+        deferred = self.deferred.keep(content) if may_defer and learner.format.change is not None else b""
+        path, sha256, chunks = Path(), deferred, b""
+        if not deferred:
+            snapshot = self.saver.writer.write_snapshot(content, state)
+            path, sha256, chunks = snapshot.path, bytes.fromhex(snapshot.header.sha256), snapshot.chunks
         has_gain = task_traits(learner.config.task.name).has_gain
         written = SnapshotWritten(
-            path=snapshot.path,
-            sha256=bytes.fromhex(snapshot.header.sha256),
-            size_bytes=snapshot.header.size_bytes,
+            path=path,
+            sha256=sha256,
+            size_bytes=content.size_bytes,
             steps=state.steps,
             loss=state.loss,
             accuracy=accuracy,
-            chunks=snapshot.chunks,
+            chunks=chunks,
+            deferred=deferred,
             own_accuracy=learner.measured.own,
             privacy=self.privacy_status(),
             is_alone=state.is_alone and learner.can_measure_others and not has_gain,
@@ -452,6 +468,7 @@ class Trainer:
         if has_more_hops:
             self._num_hops += 1
             self.saver.writer.keep_sums(self._num_hops)
+            self.deferred.keep_sums(self._num_hops)
             return Mixed(gossip_step, len(slots), math.nan, disagreement, weights=weights, outliers=outliers)
         self.begin(next_step)
         mixed = self._finish_mix(slots, disagreement, heard_enough=heard_enough)

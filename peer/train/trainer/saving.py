@@ -9,7 +9,8 @@ from dataclasses import replace
 
 from torch import nn
 
-from aggregation.algorithms.shared_squares import SQUARES
+from aggregation import vector_pool
+from aggregation.algorithms import shared_squares
 from peer.errors import StoreError
 from peer.store.state_files import PERSONAL_FILE
 from peer.train.client.requests import SavedCheckpoint
@@ -51,7 +52,7 @@ def is_large_script(learner: Learner) -> bool:
 
 
 def writes_in_place(learner: Learner) -> bool:
-    """Return whether a running checkpoint reads the store itself. Any change of the store must then wait for it.
+    """Return whether a running checkpoint reads the store itself, so that a change needs `before_changes`.
 
     With pieces, the next change comes too soon for that.
     """
@@ -105,8 +106,23 @@ class StateSaver:
 
     @property
     def _spans_rounds(self) -> bool:
-        """Whether a checkpoint is under way that may take several of the short rounds with pieces."""
-        return self._learner.turns.has_pieces and self.writer.is_busy and is_large_script(self._learner)
+        """Whether a checkpoint is under way that may take several rounds. A site can ask for one in each round."""
+        learner = self._learner
+        may_span = learner.turns.has_pieces or learner.config.train.checkpoint_every_s > 0
+        return may_span and self.writer.is_busy and is_large_script(learner)
+
+    def before_changes(self) -> None:
+        """Copy the tensors that a running checkpoint still reads, so that the store may change. Or else wait."""
+        state = self._learner.state
+        if not writes_in_place(self._learner):
+            return
+        with self.stops:
+            if not self._spans_rounds or (self.writer.reading and lacks_memory(state)):
+                self.writer.wait()
+            for name, tensor in self.writer.reading.items():
+                if state.store.get(name) is tensor:
+                    copy = vector_pool.lasting_copy(tensor)
+                    state.store[name] = vector_pool.rest_in_place(copy) if vector_pool.is_resting(tensor) else copy
 
     def settled(self) -> SavedCheckpoint | None:
         """Do the same as `CheckpointWriter.settled`, but wait for no checkpoint that may span rounds."""
@@ -143,13 +159,13 @@ class StateSaver:
     def copy_before_steps(self) -> TrainerState:
         """Return a copy of the state, for `restore` or `release`."""
         state = self._learner.state
-        unchanged = () if self._learner.has_own_model else (SQUARES,)  # a script's are read only after good steps
+        unchanged = () if self._learner.has_own_model else ("x", *shared_squares.RESTING)  # as in `ScriptLoop.step`
         before = self._copy or self.writer.copy(state, self._outdated, unchanged)
         self._copy = None
         before.begin(state.gossip_step, trained=state.trained)
         if not before.is_mapped:
             self._outdated = None
-        elif lacks_memory(state):  # the local steps of a large model need the most memory
+        if lacks_memory(state):  # the local steps of a large model need the most memory
             self._outdated = None
             trim_heap()
         return before
@@ -160,7 +176,7 @@ class StateSaver:
 
     def release(self, before: TrainerState) -> None:
         """Let the next copy use the memory of `before`."""
-        if self._learner.state.store is not before.store and not before.is_mapped:
+        if self._learner.state.store is not before.store and not (before.is_mapped or self._spans_rounds):
             self._outdated = before
 
     def forget_copy(self) -> None:

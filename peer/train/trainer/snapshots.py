@@ -59,6 +59,7 @@ class ReceivedMessages(NamedTuple):
     arrived: Tensor | None
     has_other_base: bool = False  # the swarm sends changes, but one of these models was fetched whole
     is_empty: Sequence[bool] = ()  # for each piece: its author has no values
+    sent: Tensor | None = None  # as in `Inbox`
 
 
 class SnapshotFormat(ABC):
@@ -68,6 +69,7 @@ class SnapshotFormat(ABC):
     sizes_bytes: tuple[int, ...]  # for each of `MessageLayout.levels`; the last one is `size_bytes`
     is_whole: bool  # a snapshot contains the whole model, so a new member can start from one
     sends_differences = False  # a snapshot is a public copy, which only approaches the model
+    change: TensorFile | None = None  # a smaller file with the values of the snapshot that was `written` last
 
     def init(self, st: Store) -> None:  # noqa: B027  optional
         """Add the sender's state to `st`, which already has `x`."""

@@ -38,7 +38,7 @@ from peer.train.failures import describe_error, summary_of, traceback_tail
 from peer.train.team.workers import end_workers_with_this_process
 
 if TYPE_CHECKING:
-    from peer.train.client.requests import TrainerOpened, TrainerRequest
+    from peer.train.client.requests import OutgoingFile, TrainerOpened, TrainerRequest
     from peer.train.client.settings import TrainConfig
 
 
@@ -50,6 +50,8 @@ class Served(Protocol):
     def reconfigure(self, config: TrainConfig) -> TrainerOpened: ...
 
     def do(self, request: TrainerRequest[Any]) -> Any: ...
+
+    def write_whole(self, snapshot: bytes) -> OutgoingFile: ...
 
     def close(self) -> None: ...
 
@@ -66,6 +68,7 @@ class DaemonChannel:
     """The worker's blocking end of the socket."""
 
     def __init__(self, connection: socket.socket) -> None:
+        self.on_write_whole: Callable[[protocol.WriteWhole], None] = lambda _: None  # runs in a thread of its own
         self._socket = connection
         self._sending = threading.Lock()  # another thread may send heartbeats
         self._polling = threading.Lock()  # it also looks for commands
@@ -99,6 +102,8 @@ class DaemonChannel:
     def _take(self, command: protocol.AnyCommand) -> None:
         if isinstance(command, protocol.Hurry):
             self._is_hurried = True
+        elif isinstance(command, protocol.WriteWhole):
+            self._start(partial(self.on_write_whole, command))
         elif isinstance(command, protocol.ScoreAnswer):
             self._score = command.value
         elif isinstance(command, protocol.RoleAnswer):
@@ -107,6 +112,9 @@ class DaemonChannel:
             self._must_close = True
         else:
             self._waiting.append(command)
+
+    def _start(self, work: Callable[[], None]) -> None:
+        threading.Thread(target=work, name="whole snapshot", daemon=True).start()
 
     def _pause(self, most_s: float) -> None:
         self._readable.poll(1000 * most_s)
@@ -243,12 +251,17 @@ class CommandServer[T: Served]:
         self._new_trainer = new_trainer
         self._fatal = fatal
         self._on_open = on_open
+        channel.on_write_whole = self._answer_beside
 
     def answer(self, command: protocol.Command) -> None:
         """Run `command` and send the answer, unless the daemon has stopped waiting for it."""
         result = self.attempt(command, partial(self._result, command))
         if result is not None:
             self._channel.send(protocol.CommandDone(command.id, protocol.encode_result(result)))
+
+    def _answer_beside(self, command: protocol.WriteWhole) -> None:
+        with contextlib.suppress(OSError):  # the daemon has ended
+            self.answer(command)
 
     def attempt[R](self, command: protocol.Command, operation: Callable[[], R]) -> R | None:
         """Return the result of `operation`. If it fails, report that as the answer to `command` and return None."""
@@ -290,6 +303,8 @@ class CommandServer[T: Served]:
             self._on_open(opened)
             return opened
         assert self.trainer is not None, "the first command is Open"
+        if isinstance(command, protocol.WriteWhole):
+            return self.trainer.write_whole(command.snapshot)
         assert isinstance(command, protocol.RunRequest), f"no answer to {command!r}"
         answer: msgspec.Struct = self.trainer.do(command.request)
         return answer

@@ -50,7 +50,7 @@ def sent(st):
 
 
 def base(st):
-    return deltas.base_name(deltas.base_of(st)[0], SPACE)
+    return deltas.summary_of(deltas.base_of(st)[0], SPACE).name
 
 
 def hop(members, groups, round, *, last):

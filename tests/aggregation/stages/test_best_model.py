@@ -8,7 +8,8 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from aggregation.sites import Weighting
 from aggregation.stages import best_model
-from aggregation.stages.best_model import EVERY, PATIENCE, VOTES
+from aggregation.stages.best_model import EVERY, PATIENCE
+from aggregation.stages.momentum import VOTES
 from aggregation.store import ITERATE, Store
 from tests.aggregation.stages import features
 

@@ -225,6 +225,7 @@ _FUNCTIONS = {
     "_maybe_exchange_device": _exchange_current,
     "synchronize": lambda *_: _wait(),
     "max_memory_allocated": lambda *_: peak.value,
+    "mem_get_info": lambda *_: ((limit.value or 16 << 30) - used.value, limit.value or 16 << 30),
     "reset_peak_memory_stats": _reset_peak,
 }
 for _name, _answer in _ANSWERS.items():

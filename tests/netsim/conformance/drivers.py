@@ -212,6 +212,9 @@ class TimedExecutor:
     async def over(self) -> None:
         await self._inner.over()
 
+    async def write_whole(self, snapshot: bytes) -> Any:
+        return await self._inner.write_whole(snapshot)
+
     async def do(self, request: AnyRequest) -> Any:
         match request:
             case Train(round=round) | Mix(round=round):  # nothing but local steps takes time

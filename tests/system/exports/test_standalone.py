@@ -211,7 +211,7 @@ def desk(says: Says, tmp_path: Path, part: str) -> tuple[Path, list[dict[str, An
     own = write_sentences(tmp_path / "own.csv", classes)
     trained(make_device(tmp_path / "desk", ComponentSpec("text", params), data=own, method=METHOD), rounds=2)
     (tmp_path / "new.csv").write_text("\n".join(["text", *TEXTS]))
-    return tmp_path / "desk", predicted(says, tmp_path / "desk", tmp_path / "new.csv")
+    return tmp_path / "desk", predicted(says, tmp_path / "desk", tmp_path / "new.csv", "--no-each-class")
 
 
 def test_a_layer_on_sentence_embeddings_is_a_model_of_transformers(

@@ -148,10 +148,10 @@ def corrected_squares(one):
 
 def test_adam_gets_the_shared_squares(tmp_path):
     sites = unlike_sites(tmp_path, new_swarm(), optimizer=torch.optim.Adam)
-    play(sites, new_swarm(), 4)
-    for one in sites:
-        local = corrected_squares(one)
-        one.trainer.trainer.steps.begin_at(one.trainer.learner.state.store)
+    play(sites, new_swarm(), 3)
+    locals_ = [corrected_squares(one) for one in sites]
+    play(sites, new_swarm(), 1)
+    for one, local in zip(sites, locals_, strict=True):
         shared = one.trainer.learner.space.views(one.trainer.learner.state.store[SHARED])["2.weight"][0]
         assert not torch.allclose(local, shared, rtol=0.1)
         assert torch.isclose(corrected_squares(one), shared, rtol=1e-3).float().mean() > 0.9

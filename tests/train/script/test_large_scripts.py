@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from aggregation.algorithms.shared_squares import SHARED, SQUARES
+from aggregation.algorithms.shared_squares import ADDED, SHARED, SQUARES
 from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.config.features import hops_of
@@ -123,11 +123,11 @@ def checkpoints_in(folder):
 @pytest.mark.parametrize(
     ("settings", "keep", "models", "count"),
     [
-        ({}, 3, 2.5, 2),
-        ({}, 2, 2.5, 2),
-        ({"squares_every": 4}, 3, 2.5, 2),
-        ({"edition": 0, "held_squares_every": 0}, 3, 2.5, 2),
-        ({"changes": False}, 3, 7.0, 3),
+        ({}, 3, 2.25, 2),
+        ({}, 2, 2.25, 2),
+        ({"squares_every": 4}, 3, 2.25, 2),
+        ({"edition": 0, "held_squares_every": 0}, 3, 2.25, 2),
+        ({"changes": False}, 3, 5.0, 3),
     ],
 )
 def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, settings, keep, models, count):
@@ -162,9 +162,8 @@ def test_a_swarm_continues_from_lean_checkpoints_with_one_model_and_its_squares(
         after = sites[number].trainer.learner.state.store
         assert torch.equal(after["x"], before["x"])
         assert torch.equal(after[ITERATE], before[ITERATE])
-        for squares in (SHARED, SQUARES):
-            assert before[squares].sum() > 0
-            torch.testing.assert_close(after[squares], before[squares], rtol=0.42, atol=0)
+        assert before[SHARED].sum() > 0
+        torch.testing.assert_close(after[SHARED], before[SHARED], rtol=0.42, atol=0)
     play(sites, swarm, 1)
     assert (sites[0].trainer.learner.x - before["x"][0]).abs().max() < 0.002, "a few steps of Adam"
     play(sites, swarm, 1)
@@ -195,10 +194,22 @@ def test_steps_that_diverge_leave_no_squares(tmp_path):
     swarm = new_swarm(local_steps=2)
     sites = trained_pair(tmp_path, swarm, 3)
     sites[0].optimizer.state[sites[0].model[0].weight]["exp_avg"].fill_(torch.nan)
-    before = sites[0].trainer.learner.state.store[SQUARES].clone()
-    sites[0].train(Train(3))
+    play(sites, swarm, 16)  # with an exchange of the squares
     assert "training_diverged" in dict(sites[0].notices)
-    assert torch.equal(sites[0].trainer.learner.state.store[SQUARES], before)
+    for one in sites:
+        kept = [one.trainer.learner.state.store[name] for name in (SHARED, ADDED)]
+        kept += [state["exp_avg_sq"] for state in one.optimizer.state.values()]
+        assert all(squares.isfinite().all() and squares.any() for squares in kept)
+
+
+def test_adam_takes_the_squares_from_a_checkpoint_of_0_11_0(tmp_path):
+    swarm = new_swarm(local_steps=2)
+    one, _ = trained_pair(tmp_path, swarm, 3)
+    store = one.trainer.learner.state.store
+    store[SQUARES] = torch.full_like(store["x"], 0.25)
+    one.trainer.begin(Train(3))
+    assert all((state["exp_avg_sq"] == 0.25).all() for state in one.optimizer.state.values())
+    assert SQUARES not in store
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The trainer's part for `method.changes`: writes each snapshot also as a change, and reads both. Imports torch.
+"""The trainer's part for `method.changes`: writes each snapshot as a change too, and reads both. Imports torch.
 
     snapshot    values float16 [P]                          buffers float32, s uint8 [D]
     change      base uint8 [32], scale float32, levels      buffers float32, s uint8 [D]
@@ -34,10 +34,10 @@ from aggregation.codecs.base import Field, Packet
 from aggregation.codecs.composite import overlaps
 from aggregation.codecs.models import ModelCodec
 from aggregation.neighbourhood import Ctx, Dense, Values, block
-from aggregation.param_space import ParamSpace, chunk_norm
+from aggregation.param_space import ParamSpace
 from aggregation.stages.pieces import Piece, cut
 from aggregation.store import MessageLayout, Store
-from aggregation.vector_pool import in_pieces, release_files
+from aggregation.vector_pool import RELEASE_ENTRIES, release_files
 from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
@@ -59,7 +59,6 @@ BASE = Field("base", "uint8", (32,))
 INFINITE = 255  # the exponent of infinity
 ROUNDING_SLACK = 2.5  # covers a level of −8, and half precision, which at most doubles a tiny value
 RENEWING_CYCLES = 4  # with pieces, the first two after a return may have no local steps
-RELEASE_ENTRIES = 1 << 22  # that are read before the pages of the files are dropped
 
 
 def has_change_format(config: TrainConfig) -> bool:
@@ -116,7 +115,7 @@ class _Messages:
 
     def __init__(self, files: Sequence[_File], base_D: Tensor, content: _Content, learner: Learner) -> None:
         self._files = files
-        self.base_D = base_D
+        self._base_D = base_D
         self._codec = content.codec
         self._space = content.piece.space
         self._columns = slice(0, MessageLayout(learner.message.channels, self._space).width)
@@ -160,20 +159,19 @@ class _Messages:
 
     def _model(self, file: _File, columns: slice) -> Tensor:
         if file.is_empty:
-            return self.base_D[None, columns]
+            return self._base_D[None, columns]
         if BASE.name not in file.tensors:
             fields = {field.name: file.tensors[field.name] for field in self._codec.fields}
             return self._codec.piece(Packet(self._space.width, fields), columns)
         values_1C = torch.empty(1, columns.stop - columns.start)
-        deltas.changed_parameters(self.base_D, file.change, self._space, columns, values_1C[0])
+        deltas.changed_parameters(self._base_D, file.change, self._space, columns, values_1C[0])
         for begin, end, place in overlaps(self._space.in_half.buffers, columns):
             values_1C[:, begin:end] = file.tensors["buffers"][:, place : place + end - begin]
         return values_1C
 
 
-def _norm_bound(file: _File, base_D: Tensor) -> float:
+def _norm_bound(file: _File, of_base: float) -> float:
     """Return an upper bound on the norm of a changed model, without decoding it. It is NaN if an input has NaN."""
-    of_base = math.hypot(*(chunk_norm(base_D[piece]) for piece in in_pieces(slice(0, len(base_D)))))
     of_change = math.sqrt(deltas.BLOCK) * norm(file.change.scale)
     of_buffers = norm(file.tensors["buffers"][0]) if "buffers" in file.tensors else 0.0
     return ROUNDING_SLACK * (of_base + of_change + of_buffers)
@@ -185,24 +183,33 @@ def _squares(file: _File, columns: slice) -> Tensor:
     return torch.full((1, columns.stop - columns.start), torch.nan)
 
 
-class _Name(NamedTuple):
-    """The cached name of a base, valid while its tensor has `version`."""
+class _Cache[T]:
+    """A value that stays valid until its tensor changes."""
 
-    of: weakref.ref[Tensor]
-    version: int
-    span: slice
-    value: bytes
+    def __init__(self) -> None:
+        self._of: Callable[[], Tensor | None] = lambda: None
+        self._version, self._span = 0, slice(0)
+        self._value: T | None = None
+
+    def put(self, tensor: Tensor, span: slice, value: T) -> T:
+        self._of, self._version = weakref.ref(tensor), tensor._version  # noqa: SLF001  torch's only count of writes
+        self._span, self._value = span, value
+        return value
+
+    def get(self, tensor: Tensor, span: slice) -> T | None:
+        is_valid = self._of() is tensor and (self._version, self._span) == (tensor._version, span)  # noqa: SLF001  as above
+        return self._value if is_valid else None
 
 
 class ChangeFormat(SnapshotFormat):
-    """Snapshots in half precision. `change` is the change of the one that was `written` last, if it has one."""
+    """Snapshots in half precision, and their changes."""
 
     is_whole = True
 
     def __init__(self, learner: Learner) -> None:
-        self.change: TensorFile | None = None
         self._learner = learner
-        self._name: _Name | None = None
+        self._summary = _Cache[deltas.BaseSummary]()
+        self._sent = _Cache[Tensor]()  # the rounded values of x, [1, P]
         self._renewing = range(0)  # the cycles whose messages have the squares out of turn
         self._whole = _Content(Piece(0, slice(0, learner.space.width), learner.space), half_codec(learner.space), ())
         self._pieces = [_Content(piece, half_codec(piece.space), (mark_of(piece),)) for piece in cut(learner.space)]
@@ -240,22 +247,19 @@ class ChangeFormat(SnapshotFormat):
         return self._base_name(self._whole.piece)
 
     def _base_name(self, piece: Piece) -> bytes:
-        learner, name = self._learner, self._name
+        learner = self._learner
         base_1D = deltas.base_of(learner.state.store) if learner.method.features.changes else None
-        if base_1D is None:
-            return b""
-        # torch has no other count of the writes to a tensor.
-        if name is None or name.of() is not base_1D or (name.version, name.span) != (base_1D._version, piece.span):  # noqa: SLF001
-            value = deltas.base_name(base_1D[0, piece.span], piece.space)
-            # As above.
-            name = self._name = _Name(weakref.ref(base_1D), base_1D._version, piece.span, value)  # noqa: SLF001
-        return name.value
+        return b"" if base_1D is None else self._summary_of(base_1D, piece).name
+
+    def _summary_of(self, base_1D: Tensor, piece: Piece) -> deltas.BaseSummary:
+        found = self._summary.get(base_1D, piece.span)
+        return found or self._summary.put(base_1D, piece.span, deltas.summary_of(base_1D[0, piece.span], piece.space))
 
     def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  `written` adds the squares
         return st["x"]
 
     def written(self, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
-        learner, self.change = self._learner, None
+        learner, self.change, self._sent = self._learner, None, _Cache()
         is_for_mix = x is st["x"] and learner.state.trained and not learner.is_over(learner.state.gossip_step)
         if not (is_for_mix and learner.method.features.changes):
             fields = self._whole.codec.encode(st, x, ctx).fields
@@ -269,6 +273,7 @@ class ChangeFormat(SnapshotFormat):
             if exact := turn.space.in_half.buffers:
                 others["buffers"] = torch.cat([part["x"][0, span] for span in exact])
             rounded = deltas.rounded_model(part, 0, turn.space)
+        self._sent.put(x, self._content.piece.span, rounded.values[None])
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
             change = {BASE.name: base, **rounded.change._asdict(), **others}
@@ -290,8 +295,10 @@ class ChangeFormat(SnapshotFormat):
             return "not_finite", 0.0
         messages = self._messages([file], file.content)
         judged = space.part(file.content.piece.span)
-        if file.base is not None and (bound := _norm_bound(file, messages.base_D)) < self._learner.norm_cap:
-            return check_statistics(messages, judged), bound
+        if file.base is not None:
+            bound = _norm_bound(file, self._summary_of(self._base_or_model, file.content.piece).norm)
+            if bound < self._learner.norm_cap:
+                return check_statistics(messages, judged), bound
         return check_model(messages, judged)
 
     def can_read(self, path: Path) -> bool:
@@ -307,7 +314,9 @@ class ChangeFormat(SnapshotFormat):
             if file.content is not content or file.base not in (None, self.base):
                 raise TrainerError(f"{path} is the change of another model, or another piece")
         has_other_base = any(one.base is None for one in files)
-        return ReceivedMessages(self._messages(files, content), None, has_other_base, [one.is_empty for one in files])
+        is_empty = [one.is_empty for one in files]
+        sent_1P = self._sent.get(self._learner.state.store["x"], content.piece.span)
+        return ReceivedMessages(self._messages(files, content), None, has_other_base, is_empty, sent_1P)
 
     def changed_finely(self, path: Path, base_D: Tensor) -> Tensor:
         """Return `base_D` plus the change in a file, without rounding the sum to half precision."""
@@ -345,10 +354,13 @@ class ChangeFormat(SnapshotFormat):
         return {"s": exponents_D}
 
     def _messages(self, files: Sequence[_File], content: _Content) -> _Messages:
-        learner = self._learner
-        base_1D = deltas.base_of(learner.state.store)
-        base_D = learner.x if base_1D is None else base_1D[0]
-        return _Messages(files, base_D[content.piece.span], content, learner)
+        return _Messages(files, self._base_or_model[0, content.piece.span], content, self._learner)
+
+    @property
+    def _base_or_model(self) -> Tensor:
+        store = self._learner.state.store
+        base_1D = deltas.base_of(store)
+        return store["x"] if base_1D is None else base_1D
 
     def _opened(self, path: Path) -> tuple[_File | None, str]:
         """Return the file, or None and the reason to reject it."""

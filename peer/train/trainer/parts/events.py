@@ -176,7 +176,7 @@ class EventRequests(Part, ABC):
         if math.isfinite(norm(after["x"][0])):
             self.apply_steps(before.store, after)
             state.steps += done.number
-            learner.gradients.note_steps(learner.method.algorithm, before.store, after)
+            learner.gradients.note_steps(learner.method.algorithm, before.store, after, learner.piece)
         else:  # such a model would never recover; the next exchanges may help
             detail = f"round {state.gossip_step}: the model is not finite; its steps are undone"
             learner.on_notice("training_diverged", detail)
