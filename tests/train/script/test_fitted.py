@@ -171,7 +171,7 @@ def test_momentum_is_for_adam_unless_the_founder_chooses(tmp_path, optimizer, se
     swarm = new_swarm(**settings)
     sites = unlike_sites(tmp_path, swarm, optimizer=optimizer)
     play(sites, swarm, 2)
-    assert ("round-momentum.mean" in sites[0].trainer.learner.state.store) == has_momentum
+    assert ("round-momentum.round" in sites[0].trainer.learner.state.store) == has_momentum
 
 
 @pytest.mark.parametrize("swarm", [new_swarm(), swarm_of_0_7()])
