@@ -94,9 +94,8 @@ def new_executor[E: ProcessExecutor](
 ) -> E:
     """Return an executor of this `kind` with a device's settings."""
     config = train_config(peer, swarm, identity)
-    version_space = SavedVersions.of(peer).space
     return kind(
-        msgspec.structs.replace(config, memory=memory, version_space=version_space, defers_snapshots=True),
+        msgspec.structs.replace(config, memory=memory, version_space=SavedVersions.of(peer).space),
         hang_timeout_s=peer.train.hang_timeout_s,
         start_timeout_s=peer.train.start_timeout_s,
     )

@@ -112,16 +112,16 @@ class SnapshotCache:
         """Return the file of a snapshot. Valid between `put` and `release`."""
         return self._received[manifest].path
 
-    def release(self, manifest: Manifest, *, was_refused: bool, nursery: trio.Nursery) -> None:
-        """Close a snapshot after the exchange. A rejected one is removed, any other is kept for other members."""
+    def release(self, manifest: Manifest, *, is_of_use: bool, nursery: trio.Nursery) -> None:
+        """Close a snapshot after the exchange. It is removed, unless it `is_of_use` to other members."""
         held = self._received.pop(manifest, None)
         if held is None:
             return
-        if was_refused:
+        if is_of_use:
+            self.drop(held, nursery)
+        else:
             held.reader.close()
             nursery.start_soon(self.forget, held.digest)
-        else:
-            self.drop(held, nursery)
 
     def drop(self, held: HeldSnapshot, nursery: trio.Nursery) -> None:
         """Close a snapshot that this device no longer needs. The newest few stay for other members."""

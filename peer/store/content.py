@@ -59,6 +59,7 @@ from peer.store.dag import (
 from peer.store.tensor_file import layout_of
 from peer.system.atomic import Disk, read_exactly, write_all_at
 
+LINKED_BYTES = 16 << 20  # a smaller file is copied, so that one damaged block harms only one object
 MAX_PARTIALS = 16
 PARTIAL_EXPIRES_S = 7 * 86_400.0
 RANK_PER_USE_S = 3600.0
@@ -381,6 +382,8 @@ class ContentStore(ContentObjects):
         """
         root = decode_root(root_block)
         digest = root_digest(root_block)
+        if self.info(digest) is None and root.size_bytes >= LINKED_BYTES and encode_root(root) == root_block:
+            self._link_same_bytes(root, durable=durable)
         if self.info(digest) is not None:
             with contextlib.suppress(IntegrityError):
                 self.check(digest)
@@ -402,6 +405,17 @@ class ContentStore(ContentObjects):
         with self._lock:
             self._incoming[digest] = incoming
         return incoming
+
+    def _link_same_bytes(self, root: Root, *, durable: bool) -> None:
+        """Add the object `root` as a link to one with the same bytes, if there is one. Members often have one model."""
+        with self._lock:
+            places = self._index.places(root.chunks[0])
+        for other in filter(None, (self.info(digest) for digest, _, _ in places)):
+            if other.root.chunks == root.chunks and other.root.chunk_bytes == root.chunk_bytes and not other.in_place:
+                add = bind(self.add_file, in_place=False, is_final=True, durable=durable, chunk_bytes=root.chunk_bytes)
+                with contextlib.suppress(StoreError, ValueError):  # it is gone or damaged, so the download goes on
+                    add(other.path, lambda _: root)
+                return
 
     def _open_partial(
         self, digest: bytes, root: Root, block: bytes, pinned: str | None, *, durable: bool

@@ -9,7 +9,7 @@ import psutil
 from peer.system.cgroups import read_limits
 from peer.system.platforms import peak_memory_bytes
 
-AMPLE = 32  # copies of a model; a trainer keeps about ten further ones in memory that is ample
+AMPLE = 16  # copies of a model; a trainer keeps about ten further ones while memory is ample
 LIMITS = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))  # in versions 2 and 1
 USED = {"": ("anon", "shmem"), "memory": ("total_rss", "total_shmem")}  # lines of memory.stat without the cache
 
@@ -22,7 +22,7 @@ def memory_bytes() -> int:
 
 
 def is_ample(model_bytes: int) -> bool:
-    """Return whether further copies of a model take only a small part of the free memory."""
+    """Return whether further copies of a model leave room to spare."""
     return spare_bytes() >= AMPLE * model_bytes
 
 

@@ -40,6 +40,23 @@ from tests.store.content_files import (
 from tests.store.power import FullDisk
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_large_file_with_known_bytes_needs_no_second_copy(
+    store: ContentStore, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    monkeypatch.setattr("peer.store.content.LINKED_BYTES", CHUNK)
+    own = add(store, content(1))
+    if is_damaged:
+        own.path.write_bytes(content(2))
+    incoming = store.begin(block_of(content(1), "of another member"), pinned="offer")
+    assert bool(incoming.missing()) == is_damaged
+    receive(incoming, content(1))
+    other = incoming.commit()
+    assert (other.pins, is_damaged or other.path.samefile(own.path)) == (("offer",), True)
+    store.remove(own.digest)
+    assert bytes_in(store, other.digest) == content(1)
+
+
 def test_pins_are_per_reason(store: ContentStore) -> None:
     stored = add(store, content(1))
     store.pin(stored.digest, "a")

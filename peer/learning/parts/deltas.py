@@ -2,7 +2,7 @@
 
 import trio
 
-from peer.core.messages import Digest, FileRequest, Message, Offer, PeerId, SumOffer
+from peer.core.messages import Digest, FileRequest, Manifest, Message, Offer, PeerId, SumOffer
 from peer.core.rounds.deltas import (
     DEFERRED,
     DEFERS_FROM,
@@ -76,6 +76,11 @@ class ChangeFiles(WholeFiles):
     def as_snapshot_request(self, want: FileRequest) -> FileRequest:
         snapshot = self._offers.snapshot_of(want.sha256) or self._cache.name_of(want.sha256)
         return want if snapshot is None else FileRequest(want.request_id, snapshot)
+
+    def release(self, manifest: Manifest, *, was_refused: bool) -> None:
+        """No member looks for a file that no manifest names."""
+        is_named = not manifest.sha256.startswith(DEFERRED)
+        self._cache.release(manifest, is_of_use=is_named and not was_refused, nursery=self._nursery)
 
     def note_mixed(self) -> None:
         self._mixed.set()

@@ -109,7 +109,7 @@ class WholeFiles(SnapshotFiles):
         return self._node.snapshot_cache.path(manifest)
 
     def release(self, manifest: Manifest, *, was_refused: bool) -> None:
-        self._node.snapshot_cache.release(manifest, was_refused=was_refused, nursery=self._node.nursery)
+        self._node.snapshot_cache.release(manifest, is_of_use=not was_refused, nursery=self._node.nursery)
 
 
 class SnapshotWriter:

@@ -13,6 +13,7 @@ import math
 import shutil
 
 from peer.config.peer_file import TrainSettings
+from peer.script.parts.lean_checkpoints import most_checkpoints
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import TrainerOpened
@@ -22,8 +23,9 @@ from peer.train.trainer.saving import is_large_script
 
 REPEATED = 0.1  # the share of its time that a script may have to repeat
 WRITING = 0.05  # the share of its time that checkpoints may take
-LEAN_MODELS, WHOLE_MODELS = 2.5, 8  # the sizes of a checkpoint of a script with Adam
-OTHER_MODELS = 24  # resting copies, the optimizer's state, snapshots and versions
+LEAN_MODELS, WHOLE_MODELS = 3.5, 7  # the largest checkpoint of a script with Adam, which is that after its loop
+OTHER_MODELS = 8  # Adam's state, changes, the public snapshot and a version
+SNAPSHOT_MODELS = 8  # without changes: the sent and the received ones
 
 
 class CheckpointPlan(Part):
@@ -41,8 +43,11 @@ class CheckpointPlan(Part):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
-        checkpoint_models = LEAN_MODELS if config.features.changes else WHOLE_MODELS
-        needed_bytes = snapshot_size(opened.width) * (checkpoint_models * (config.keep + 1) + OTHER_MODELS)
+        if config.features.changes:
+            models = LEAN_MODELS * most_checkpoints(config)
+        else:
+            models = WHOLE_MODELS * (config.keep + 1) + SNAPSHOT_MODELS
+        needed_bytes = snapshot_size(opened.width) * (models + OTHER_MODELS)
         with contextlib.suppress(OSError):
             free_bytes = shutil.disk_usage(config.folder).free
             own_bytes = sum(path.stat().st_size for path in config.folder.iterdir())

@@ -25,6 +25,7 @@ from aggregation.vector_pool import in_pieces
 from peer.config.peer_file import StoreSettings
 from peer.store.snapshots import STORE
 from peer.store.tensor_file import TensorData, TensorFile
+from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_data
 from peer.train.trainer.checkpoint import TrainerState, checkpoint_file, checkpoint_tensors
 from peer.train.trainer.part import Part
@@ -34,7 +35,12 @@ from peer.train.trainer.saving import is_large_script
 # D entries of the model
 
 IN_BYTES = {SQUARES: "lean.squares", SHARED: "lean.shared"}  # the names of their exponents in a checkpoint's store
-KEPT = 2  # checkpoints, with the one that is being written
+KEPT = 2  # unless the operator has raised `store.keep`
+
+
+def most_checkpoints(config: TrainConfig) -> int:
+    """Return how many lean checkpoints a device has, with the one that is being written."""
+    return KEPT if config.keep <= StoreSettings().keep else config.keep + 1
 
 
 class _Exponents:
@@ -64,8 +70,7 @@ class LeanCheckpoints(Part):
         self._writer.left_out = ()
         if not (config.features.changes and is_large_script(learner)):
             return checkpoint_file(state)
-        if config.keep <= StoreSettings().keep:
-            self._writer.make_room_within(KEPT)
+        self._writer.make_room_within(most_checkpoints(config))
         squares = {
             STORE + name: TensorData("U8", tuple(state.store[key].shape), _Exponents(state.store[key]))
             for key, name in IN_BYTES.items()

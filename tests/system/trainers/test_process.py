@@ -15,8 +15,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from aggregation.features import Feature, Features
 from peer.config.peer_file import DataSettings
-from peer.errors import TrainerError, UnfitDataError
+from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
 from peer.train.client.liveness import ResourceUsage
 from peer.train.client.output import KEPT_LINES
@@ -86,6 +87,32 @@ async def long_silence(clock: MockClock) -> None:
     for _ in range(2):
         clock.jump(151.0)
         await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_a_deferred_snapshot_is_written_during_the_next_local_steps(new: New, tmp_path: Path) -> None:
+    method = {"codec": ComponentSpec("half"), "changes": True, "local_steps": 1}
+    features = Features(changes=Feature(asked=True))
+    config = digits(tmp_path / "eager", **method, swarm_features=features)
+    eager, lazy = new(config), new(msgspec.structs.replace(config, folder=tmp_path / "lazy", defers_snapshots=True))
+    with trio.fail_after(OTHERS_GUARD_S):
+        await eager.open()
+        expected = await eager.do(Train(0))
+        await eager.aclose()
+        await lazy.open()
+        written = await lazy.do(Train(0))
+        assert not list((tmp_path / "lazy").glob("snapshot-*"))
+        await lazy.do(Mix(0, 1, 0))
+        lazy.configure({"local_steps": 10**7})
+        await lazy.open()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lazy.do, Train(1))
+            await trio.testing.wait_all_tasks_blocked()
+            file = await lazy.write_whole(written.deferred)
+            assert (file.path.read_bytes(), file.chunks) == (expected.path.read_bytes(), expected.chunks)
+            with pytest.raises(StoreError, match="no longer has"):
+                await lazy.write_whole(bytes(32))
+            assert lazy.state == "busy"
+            nursery.cancel_scope.cancel()
 
 
 async def end_of(pid: int) -> None:

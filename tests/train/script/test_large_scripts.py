@@ -1,5 +1,7 @@
 """A large script on a slow line: its checkpoints, its first weights, its squares and its groups."""
 
+import errno
+import os
 import shutil
 import threading
 from functools import partial
@@ -9,13 +11,21 @@ import torch
 from torch import nn
 
 from aggregation.algorithms.shared_squares import ADDED, SHARED, SQUARES
+from aggregation.mixers.averaging import ExactMean
 from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.config.features import hops_of
+from peer.errors import StoreError
+from peer.script.files import ScriptFiles
+from peer.script.moment import Moment
 from peer.script.script import Script
+from peer.script.state import LoopState
+from peer.script.threads import threads_to_mix
 from peer.store.snapshots import SnapshotStore
+from peer.system.atomic import Disk
 from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import Mix, Train
+from peer.train.client.script_socket import ALL_CORES_VARIABLE
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
 from peer.train.script_settings import with_hops_for
@@ -84,6 +94,62 @@ def test_the_steps_run_while_a_checkpoint_is_written_and_do_not_change_it(tmp_pa
     resumed = site(tmp_path / "a", swarm).trainer.learner.state
     assert resumed.steps == written.steps
     torch.testing.assert_close(dict(resumed.store), dict(expected), rtol=0, atol=0)
+
+
+def test_a_slow_checkpoint_spans_rounds_and_has_the_state_of_its_start(tmp_path, monkeypatch):
+    swarm, may_write, commit = new_swarm(local_steps=2), threading.Event(), SnapshotStore.commit
+
+    def slow_commit(store, kind, *arguments, **named):
+        assert kind != "checkpoint" or store.folder.name == "b" or may_write.wait(OTHERS_GUARD_S)
+        return commit(store, kind, *arguments, **named)
+
+    sites = trained_pair(tmp_path, swarm, 15, checkpoint_every_s=1e6)
+    writer, store = sites[0].trainer.trainer.saver.writer, sites[0].trainer.learner.state.store
+    monkeypatch.setattr(SnapshotStore, "commit", slow_commit)
+    writer.wait()
+    writer.every_s = 0.0
+    play(sites, swarm, 1)
+    expected = store.copied()
+    play(sites, swarm, 3)  # with an exchange of the squares
+    assert writer.is_busy
+    may_write.set()
+    writer.wait()
+    assert torch.equal(*(one.trainer.learner.x for one in sites))
+    resumed = site(tmp_path / "a", swarm).trainer.learner.state
+    assert resumed.gossip_step == 16
+    assert all(torch.equal(resumed.store[name], expected[name]) for name in ("x", ITERATE))
+    torch.testing.assert_close(resumed.store[SHARED], expected[SHARED], rtol=0.42, atol=0)
+
+
+@pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last])
+def test_a_large_optimizer_is_copied_and_serialised_later(tmp_path, monkeypatch, memory_format):
+    monkeypatch.setattr("peer.script.copies.MAX_COPIED", 10)
+    model = nn.Conv2d(3, 4, 3).to(memory_format=memory_format)
+    optimizer = torch.optim.Adam(model.parameters())
+    state = LoopState([optimizer], model=model)
+    model(torch.ones(1, 3, 5, 5)).sum().backward()
+    optimizer.step()
+    state.step()
+    expected, later = Moment.loaded(state.dump(), "cpu"), state.dump_later()
+    optimizer.step()
+    files = ScriptFiles(tmp_path, bytes(32))
+    files.write_states([later, b"another rank"])
+    first, second = files.read_states()
+    assert (callable(later), second) == (True, b"another rank")
+    found = Moment.loaded(first, "cpu")
+    torch.testing.assert_close(found.states[0]["state"], expected.states[0]["state"], rtol=0, atol=0, check_stride=True)
+    assert found._replace(states=None) == expected._replace(states=None)
+
+
+def test_a_full_disk_is_named_while_torch_serialises(tmp_path, monkeypatch):
+    def write(_disk, fd, data):
+        if len(data) > 1000:
+            raise OSError(errno.ENOSPC, "full")
+        return os.write(fd, data)
+
+    monkeypatch.setattr(Disk, "write", write)
+    with pytest.raises(StoreError, match="disk is full"):
+        ScriptFiles(tmp_path, bytes(32)).write_states([partial(torch.save, torch.ones(1000))])
 
 
 def saved_rounds(folder, writing_s, every_s=60.0):
@@ -213,12 +279,45 @@ def test_adam_takes_the_squares_from_a_checkpoint_of_0_11_0(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("changes", "free_models", "warns"), [(True, 30, True), (True, 40, False), (False, 50, True), (False, 60, False)]
+    ("changes", "free_models", "warns"), [(True, 14, True), (True, 16, False), (False, 40, True), (False, 48, False)]
 )
 def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, changes, free_models, warns):
     usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(changes=changes)).notices)) == warns
+
+
+# Threads --------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("variables", "setting", "expected"),
+    [
+        ({}, 1, 1),
+        ({}, 3, 3),
+        ({ALL_CORES_VARIABLE: "1"}, 1, 1),  # the script has chosen its one thread
+        ({"LOCAL_WORLD_SIZE": "2"}, 1, 2),
+        ({"LOCAL_WORLD_SIZE": "1", ALL_CORES_VARIABLE: "1"}, 1, 8),
+    ],
+)
+def test_a_mix_gets_the_cores_of_all_ranks(monkeypatch, variables, setting, expected):
+    monkeypatch.setattr(os, "environ", variables)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 8)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    assert threads_to_mix(setting, torch.empty(10**7, device="meta")) == expected
+
+
+def test_only_the_mix_has_further_threads_and_they_change_no_bit(tmp_path, monkeypatch):
+    swarm, seen, before = new_swarm(local_steps=2), set(), torch.get_num_threads()
+    plain, _ = trained_pair(tmp_path / "plain", swarm, 1)
+    monkeypatch.setattr("peer.script.trainer.threads_to_mix", lambda *_: before + 1)
+    mean = ExactMean.__call__
+    monkeypatch.setattr(
+        ExactMean, "__call__", lambda *given: seen.add(("mix", torch.get_num_threads())) or mean(*given)
+    )
+    one, _ = trained_pair(tmp_path, swarm, 1, on_step=lambda: seen.add(("step", torch.get_num_threads())))
+    assert seen == {("mix", before + 1), ("step", before)}
+    assert torch.equal(one.trainer.learner.x, plain.trainer.learner.x)
 
 
 # First weights --------------------------------------------------------------------------------------------------------
