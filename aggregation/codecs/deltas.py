@@ -96,13 +96,14 @@ def base_of(st: Store) -> Tensor | None:
 
 def summary_of(base_D: Tensor, space: ParamSpace) -> BaseSummary:
     """Read a base once."""
-    digest, norms = hashlib.sha256(), []
+    digest = hashlib.sha256()
+    norms: list[float] = []
     for piece in in_pieces(*space.in_half.parameters):
         bits_1C = base_D[None, piece].view(torch.int32)
         is_ragged = bits_1C.shape[1] % NAME_ENTRIES  # `cut_blocks` copies
         bits_1Mn = cut_blocks(bits_1C, NAME_ENTRIES) if is_ragged else bits_1C.view(1, -1, NAME_ENTRIES)
         digest.update(bits_1Mn.sum(dim=2, dtype=torch.int32).numpy().data)
-        norms += map(chunk_norm, base_D[piece].split(NORM_ENTRIES))
+        norms += map(chunk_norm, torch.split(base_D[piece], NORM_ENTRIES))
     return BaseSummary(digest.digest(), math.hypot(*norms))
 
 
