@@ -16,6 +16,7 @@ import trio
 from trio.testing import MockClock
 
 from aggregation.features import Feature, Features
+from aggregation.sites import Weighting
 from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
@@ -90,7 +91,7 @@ async def long_silence(clock: MockClock) -> None:
 
 
 async def test_a_deferred_snapshot_is_written_during_the_next_local_steps(new: New, tmp_path: Path) -> None:
-    method = {"codec": ComponentSpec("half"), "changes": True, "local_steps": 1, "step_s": 0.1}
+    method = {"codec": ComponentSpec("half"), "changes": True, "step_s": 0.1}
     features = Features(changes=Feature(asked=True))
     config = digits(tmp_path / "eager", **method, swarm_features=features)
     eager, lazy = new(config), new(msgspec.structs.replace(config, folder=tmp_path / "lazy", defers_snapshots=True))
@@ -102,10 +103,8 @@ async def test_a_deferred_snapshot_is_written_during_the_next_local_steps(new: N
         written = await lazy.do(Train(0))
         assert not list((tmp_path / "lazy").glob("snapshot-*"))
         await lazy.do(Mix(0, 1, 0))
-        lazy.configure({"local_steps": 10_000})
-        await lazy.open()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lazy.do, Train(1))
+            nursery.start_soon(lazy.do, Train(1, Weighting(typical=10**6)))  # the longest round
             await trio.testing.wait_all_tasks_blocked()
             file = await lazy.write_whole(written.deferred)
             assert (file.path.read_bytes(), file.chunks) == (expected.path.read_bytes(), expected.chunks)
