@@ -109,7 +109,6 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
     founder = folder / "founder"
     swarm, peer = changed(read_swarm_file(founder / "swarm.toml"), WAYS[way]), read_peer_file(founder / "peer.toml")
     config = train_config(peer, swarm, Identity.load(founder / "identity.key"))
-    config = replace(config, defers_snapshots=False)
     config = replace(config, seed=seed, swarm=bytes(32))  # the id of a way's swarm would change its random numbers
 
     def trainer_for(name: str) -> Trainer:

@@ -151,6 +151,8 @@ class Daemon:
         # Learning
         folder = peer.store.folder
         note_doubtful_matches(self.notices, peer.data)
+        if executor is not None:
+            executor.configure({"defers_snapshots": True})  # only a daemon can ask for the files later
         if isinstance(executor, ProcessExecutor):
             executor.output.notice = partial(note_report, self.notices)
         may_train = executor is not None or (workload is not None and peer.train.enabled)

@@ -99,8 +99,8 @@ class SharedSquares(Gossip):
 
     def squares_to_send(self, st: Store, space: ParamSpace) -> Iterator[tuple[slice, Tensor]]:
         """Yield the channel s of a round that `is_due`, in pieces with their columns. It is 0 where nothing comes."""
-        for tensor in self._tensors(st, space) if self.beta2 is not None else ():
-            sum_BE, first = _sum_so_far(st, tensor), tensor.segment.offset
+        for segment, sum_BE in self._sums_so_far(st, space) if self.beta2 is not None else ():
+            first = segment.offset
             for piece in in_pieces(slice(0, sum_BE.shape[1]), device=sum_BE.device):
                 yield slice(first + piece.start, first + piece.stop), rounded(sum_BE[:, piece], octaves=1)
 
@@ -112,9 +112,10 @@ class SharedSquares(Gossip):
         w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
         w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
         has_any_B = has_squares_BK.any(dim=1)
-        for tensor in self._tensors(st, ctx.space):
-            last_BE, received = tensor.shared, inbox.channels["s"].columns(tensor.segment.span)
-            members = [_sum_so_far(st, tensor), *_slots(received, has_squares_BK, last_BE)]
+        shared_BD = self._resting(st, SHARED)
+        for segment, own_BE in self._sums_so_far(st, ctx.space):
+            last_BE, received = shared_BD[:, segment.span], inbox.channels["s"].columns(segment.span)
+            members = [own_BE, *_slots(received, has_squares_BK, last_BE)]
             mean_BE = bounded_mean(members, w_BM, out=last_BE if has_any_B.all() else None)
             last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
             del members  # before the next ones are made
@@ -142,6 +143,17 @@ class SharedSquares(Gossip):
     def mean_square(self, st: Store, space: ParamSpace) -> float:
         """Return the mean ŝ of the local gradients of one node."""
         return float(sum(_local_squares(tensor).div_(space.width).sum() for tensor in self._tensors(st, space)))
+
+    def _sums_so_far(self, st: Store, space: ParamSpace) -> Iterator[tuple[Segment, Tensor]]:
+        """Yield each tensor's coarse squares after local steps, and its shared ones between two hops, [B, E]."""
+        has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
+        if not has_trained_B.any():  # the store may have only `SUM_STATE`
+            shared_BD = self._resting(st, SHARED)
+            yield from ((one, shared_BD[:, one.span]) for one in space.segments if one.size)
+            return
+        for tensor in self._tensors(st, space):
+            coarse_BE = make_coarse(_local_squares(tensor), tensor.segment.shape)
+            yield tensor.segment, _chosen(has_trained_B, coarse_BE, tensor.shared)
 
     def _tensors(self, st: Store, space: ParamSpace) -> Iterator[_TensorState]:
         """Yield the state of each tensor that has entries."""
@@ -189,14 +201,6 @@ def _local_squares(tensor: _TensorState, out: Tensor | None = None) -> Tensor:
             own_BC = (all_BC - added_BC * tensor.left).clamp_min_(PRECISION * all_BC)
             torch.nan_to_num(own_BC.div_(tensor.filled), out=local_BC)
     return local_BE
-
-
-def _sum_so_far(st: Store, tensor: _TensorState) -> Tensor:
-    """Return the coarse squares after local steps, and the shared ones between two hops, [B, E]."""
-    has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
-    if not has_trained_B.any():
-        return tensor.shared
-    return _chosen(has_trained_B, make_coarse(_local_squares(tensor), tensor.segment.shape), tensor.shared)
 
 
 def _pass_to_adam(tensor: _TensorState, own_part_B1: Tensor, gets_them_B: Tensor) -> None:

@@ -65,7 +65,6 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         swarm_features=features_of(swarm),
         has_versions=swarm.rounds.versions,
         grows_store=grows_store(peer, swarm),
-        defers_snapshots=True,
         secret=identity.secret_for("noise") if swarm.privacy.noise else b"",
         attacker=peer.attack,
     )

@@ -24,7 +24,9 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from aggregation.algorithms.shared_squares import SHARED
 from aggregation.param_space import ParamSpace
+from aggregation.store import ITERATE
 from peer.advice import OTHER_MODEL
 from peer.config.protocols import traits_of
 from peer.errors import TrainerError
@@ -111,6 +113,7 @@ ONLY_READING = (
     ContinueSteps,
 )
 """The requests that leave the store unchanged."""
+UNCHANGED_BY_TRAIN = ("x", ITERATE, SHARED)  # the loop replaces x, and does not write into it
 
 NewPart = Callable[[Trainer], Part]
 
@@ -249,7 +252,7 @@ class ScriptTrainer:
 
     def _result[A](self, request: TrainerRequest[A]) -> A:
         if not isinstance(request, ONLY_READING):
-            self.trainer.saver.before_changes()
+            self.trainer.saver.before_changes(UNCHANGED_BY_TRAIN if isinstance(request, Train) else ())
         if isinstance(request, TrainFrom):  # `begin` has loaded the model
             return cast(A, self.trainer.do(Train(request.round, request.site)))
         if isinstance(request, AverageModels) and len(request.paths) == 1 and self._samples_members:

@@ -27,8 +27,8 @@ def _machine(tmp_path, monkeypatch):
 
 def test_the_peak_of_the_process_stays_free():
     assert memory.spare_bytes() == 8950 * MIB
-    assert memory.is_ample(200 * MIB)
-    assert not memory.is_ample(300 * MIB)
+    assert memory.is_ample(500 * MIB)
+    assert not memory.is_ample(600 * MIB)
 
 
 @pytest.mark.parametrize(

@@ -137,9 +137,8 @@ def _config(device: ModelSource, empty: Path) -> TrainConfig:
     for name in (HELD_OUT_RELEASES, TRAINING_RELEASES):
         with contextlib.suppress(FileNotFoundError):
             shutil.copyfile(config.folder / name, empty / name)
-    train = msgspec.structs.replace(config.train, step_s=0.0)
     return msgspec.structs.replace(
-        config, folder=empty, train=train, attacker=type(config.attacker)(), defers_snapshots=False
+        config, folder=empty, train=msgspec.structs.replace(config.train, step_s=0.0), attacker=type(config.attacker)()
     )
 
 

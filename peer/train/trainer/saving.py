@@ -5,6 +5,7 @@ Both need a copy of the state at the start of a round. So one copy serves both, 
 
 import contextlib
 import time
+from collections.abc import Collection
 from dataclasses import replace
 
 from torch import nn
@@ -111,8 +112,8 @@ class StateSaver:
         may_span = learner.turns.has_pieces or learner.config.train.checkpoint_every_s > 0
         return may_span and self.writer.is_busy and is_large_script(learner)
 
-    def before_changes(self) -> None:
-        """Copy the tensors that a running checkpoint still reads, so that the store may change. Or else wait."""
+    def before_changes(self, unchanged: Collection[str] = ()) -> None:
+        """Copy the tensors that a running checkpoint still reads, except the `unchanged` ones. Or else wait for it."""
         state = self._learner.state
         if not writes_in_place(self._learner):
             return
@@ -120,7 +121,7 @@ class StateSaver:
             if not self._spans_rounds or (self.writer.reading and lacks_memory(state)):
                 self.writer.wait()
             for name, tensor in self.writer.reading.items():
-                if state.store.get(name) is tensor:
+                if state.store.get(name) is tensor and name not in unchanged:
                     copy = vector_pool.lasting_copy(tensor)
                     state.store[name] = vector_pool.rest_in_place(copy) if vector_pool.is_resting(tensor) else copy
 

@@ -97,7 +97,7 @@ def recognisable(said, source):
 @pytest.mark.parametrize("is_exact", [True, False])
 def test_records_are_found_in_exact_squares_but_not_in_coarse_ones(wide, monkeypatch, is_exact):
     if is_exact:
-        monkeypatch.setattr("aggregation.algorithms.shared_squares.coarse", lambda squares, *_, **__: squares)
+        monkeypatch.setattr("aggregation.algorithms.shared_squares.make_coarse", lambda squares, *_, **__: squares)
     said = wide(step=ComponentSpec("adam"), squares_every=2)
     used, unused = recognisable(said, Source.SQUARES)
     assert (used > 0, unused) == (is_exact, 0)

@@ -8,7 +8,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from aggregation import param_space, vector_pool
+from aggregation import vector_pool
 from aggregation.sites import Weighting
 from aggregation.stages.bound import LARGEST
 from aggregation.store import ITERATE
@@ -141,7 +141,6 @@ def test_resting_copies_change_no_bit(tmp_path, monkeypatch, spare_bytes, num_fi
     in_memory = play(pair(tmp_path / "memory"), range(4))
     monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
     monkeypatch.setattr(vector_pool, "PIECE_ENTRIES", 256)
-    monkeypatch.setattr(param_space, "BUNDLE_ENTRIES", 100)
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1000)
     in_files = play(pair(tmp_path / "files", checkpoint_every_rounds=2), range(4))
     assert sum(map(vector_pool.is_in_file, in_files.values())) == num_files
