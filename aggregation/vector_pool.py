@@ -52,6 +52,16 @@ def empty_like(vector: Tensor) -> Tensor:
     return empty_vector(vector.shape, vector.dtype, vector.device)
 
 
+def result_for(vector: Tensor) -> Tensor | None:
+    """Return the `out` of an operation whose result is like `vector`. None: torch's own memory is as fast."""
+    return empty_like(vector) if _is_large(vector) else None
+
+
+def copy_of(vector: Tensor) -> Tensor:
+    """Return a copy that is needed only for a short time."""
+    return empty_like(vector).copy_(vector) if _is_large(vector) else vector.clone()
+
+
 def lasting_copy(vector: Tensor) -> Tensor:
     """Return a copy. A large one leaves the pool alone and gets huge pages, which cost fewer faults."""
     if _is_large(vector):

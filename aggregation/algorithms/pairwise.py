@@ -17,6 +17,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
+from aggregation.vector_pool import in_pieces, result_for
 from topology.errors import BadParameterError
 from topology.graph import Graph, Node
 from topology.parameters import Parameters
@@ -242,13 +243,17 @@ class Acid(Algorithm, Component):
     def advance(self, st: Store, dt: Tensor, ctx: Ctx) -> None:
         u_BD = st.state(LEAD, st["x"])
         gone_B1 = -torch.expm1(-2.0 * self.config.eta * dt.clamp_min(0.0))[:, None].to(u_BD)
-        st["x"] += 0.5 * gone_B1 * u_BD
-        u_BD -= gone_B1 * u_BD
+        for piece in in_pieces(slice(0, u_BD.shape[1])):
+            x_BC, u_BC = st["x"][:, piece], u_BD[:, piece]
+            x_BC += 0.5 * gone_B1 * u_BC
+            u_BC -= gone_B1 * u_BC
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         x_BD = st["x"]
-        moved_BD = mixers["x"](equal_shares(inbox).neighbourhood("x", x_BD), ctx, st) - x_BD  # −d/2
-        st["x"] = x_BD + moved_BD
+        mean_BD = mixers["x"](equal_shares(inbox).neighbourhood("x", x_BD), ctx, st)
+        moved_BD = torch.sub(mean_BD, x_BD, out=result_for(x_BD))  # −d/2
+        del mean_BD  # its memory takes the next result
+        st["x"] = torch.add(x_BD, moved_BD, out=result_for(x_BD))
         u_BD, further = st.state(LEAD, x_BD), 2.0 * self.config.alpha_tilde - 1.0
-        for span in ctx.space.trained:  # not running statistics, because extrapolated variances can turn negative
-            u_BD[:, span] += further * moved_BD[:, span]
+        for piece in in_pieces(*ctx.space.trained):  # not statistics, because extrapolated variances can turn negative
+            u_BD[:, piece] += further * moved_BD[:, piece]

@@ -12,6 +12,7 @@ from aggregation.errors import PacketError, ShapeError, build_nested, check_nest
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
+from aggregation.vector_pool import empty_vector
 from topology.parameters import Parameters
 
 # B rows, W width, C columns of a piece, T trained entries, L tensors, R choices for each
@@ -126,7 +127,7 @@ class _WholeBuffers(Codec):
         inner = {name: tensor for name, tensor in packet.fields.items() if name != "buffers"}
         if len({len(tensor) for tensor in packet.fields.values()}) != 1:
             raise PacketError("fields differ in their rows")
-        v_BW = buffers.new_empty(len(buffers), packet.width)
+        v_BW = empty_vector((len(buffers), packet.width), buffers.dtype, buffers.device)
         _spread(v_BW, self._buffers, buffers)
         if not self._num_trained:
             return v_BW, None
@@ -141,7 +142,9 @@ class _WholeBuffers(Codec):
 
 def _joined(whole_BW: Tensor, spans: tuple[slice, ...]) -> Tensor:
     """Return the entries at `spans`, concatenated."""
-    return torch.cat([whole_BW[:, span] for span in spans], dim=1)
+    shape = len(whole_BW), sum(span.stop - span.start for span in spans)
+    out = empty_vector(shape, whole_BW.dtype, whole_BW.device)
+    return torch.cat([whole_BW[:, span] for span in spans], dim=1, out=out)
 
 
 def overlaps(spans: tuple[slice, ...], columns: slice) -> Iterator[tuple[int, int, int]]:

@@ -20,6 +20,7 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
+from aggregation.vector_pool import empty_vector
 from topology.parameters import Parameters
 from topology.traits import Trait
 
@@ -104,7 +105,7 @@ class Half(Codec, Component):
         return None
 
     def _encode(self, v: Tensor, ctx: Ctx) -> dict[str, Tensor]:
-        values_BW = torch.empty(v.shape, dtype=torch.float16, device=v.device)
+        values_BW = empty_vector(v.shape, torch.float16, v.device)
         largest = torch.finfo(torch.float16).max
         for rows, columns in self._pieces(*v.shape):
             converted(v[rows, columns].clamp(-largest, largest), out=values_BW[rows, columns])
@@ -112,7 +113,7 @@ class Half(Codec, Component):
 
     def _decode(self, packet: Packet) -> tuple[Tensor, Tensor | None]:
         values_BW = packet.fields["values"]
-        return converted(values_BW, out=torch.empty_like(values_BW, dtype=torch.float32)), None
+        return converted(values_BW, out=empty_vector(values_BW.shape, torch.float32, values_BW.device)), None
 
 
 class BlockQuant(Codec):

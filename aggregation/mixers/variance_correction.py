@@ -118,20 +118,20 @@ class VarianceCorrected(FullMixer):
         stretch_B1 = (self.config.strength * (scale_B - 1.0))[:, None]
         for piece in self._chunks(b_BC):
             wide_BC = b_BC[:, piece].to(torch.float64)
-            b_BC[:, piece] = wide_BC + stretch_B1 * (wide_BC - mean_B[:, None])
+            b_BC[:, piece] = (wide_BC - mean_B[:, None]).mul_(stretch_B1).add_(wide_BC)
 
     def _moments(self, read: Callable[[slice], Tensor], like_BC: Tensor) -> tuple[Tensor, Tensor]:
         """Return mean and population variance over the columns, float64 [B] each, from one pass over pieces."""
         num_seen = 0
         mean_B = m2_B = like_BC.new_zeros(len(like_BC), dtype=torch.float64)
         for piece in self._chunks(like_BC):
-            z_BC = read(piece).to(torch.float64)
+            z_BC = read(piece).to(torch.float64, copy=True)
             num_new = z_BC.shape[1]
             new_mean_B = z_BC.mean(dim=1)
             apart_B = new_mean_B - mean_B
             num_both = num_seen + num_new
             mean_B = mean_B + apart_B * (num_new / num_both)
-            m2_B = m2_B + (z_BC - new_mean_B[:, None]).square().sum(dim=1)
+            m2_B = m2_B + z_BC.sub_(new_mean_B[:, None]).square_().sum(dim=1)
             m2_B = m2_B + apart_B.square() * (num_seen * num_new / num_both)
             num_seen = num_both
         return mean_B, m2_B / num_seen

@@ -206,7 +206,9 @@ def packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: FileLa
 
 
 def mean_of(models_KC: Tensor, weights: Sequence[float] = ()) -> Tensor:
-    """Return the mean [C] of K models in float64. Without `weights`, whose sum is 1, it is uniform."""
+    """Return the mean [C] of K models in float64, or the only one. `weights` sum to 1, and default to equal ones."""
+    if len(models_KC) == 1:
+        return models_KC[0]
     wide_KC = models_KC.double()
     if not weights:
         return wide_KC.mean(dim=0)

@@ -27,12 +27,14 @@ from aggregation.errors import PacketError
 from aggregation.neighbourhood import Ctx, Values, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, MessageLayout, Store
+from aggregation.vector_pool import empty_vector
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.store.tensor_file import FileLayout, TensorFile, snapshot_layout
 from peer.system.atomic import atomic_write
 from peer.train.client.requests import OutgoingFile
+from peer.train.hardware.devices import CPU
 from peer.train.tensors import (
     PIECE_ENTRIES,
     EncodedSnapshots,
@@ -446,7 +448,7 @@ def merged_model(
     paths: Sequence[Path], width: int, weights: Sequence[float] = (), *, is_robust: bool = False
 ) -> Tensor:
     """Return the weighted mean [D] of checked files, or with `is_robust` the median of each entry."""
-    x_D = torch.empty(width)
+    x_D = empty_vector((width,), torch.float32, CPU)
     models = PlainFormat(width).read(paths, x_D).models
     for start in range(0, width, PIECE_ENTRIES):
         piece = slice(start, min(start + PIECE_ENTRIES, width))
