@@ -45,12 +45,17 @@ def is_large(state: object) -> bool:
 
 
 def copied_to_memory(state: Any) -> Any:
-    """Return a complete copy whose tensors are in main memory. None: it has sharded, quantized or sparse ones."""
+    """Return a complete copy whose tensors are in main memory. None: the copy of a tensor would differ."""
     tensors = {id(one): one for one in tensors_in(state) if one.numel()}
-    if all(type(one) is Tensor and one.layout is torch.strided and not one.is_quantized for one in tensors.values()):
+    if all(map(_is_plain_data, tensors.values())):
         with Attempt():  # some objects can be saved, but not copied
             return copy.deepcopy(state, dict(zip(tensors, copies_in_memory([*tensors.values()]), strict=True)))
     return None
+
+
+def _is_plain_data(tensor: Tensor) -> bool:
+    is_dense = type(tensor) is Tensor and tensor.layout is torch.strided
+    return is_dense and not (tensor.is_quantized or tensor.requires_grad)
 
 
 def copied(state: Any) -> Any:

@@ -18,6 +18,7 @@ from peer.config.features import hops_of
 from peer.errors import StoreError
 from peer.script.files import ScriptFiles
 from peer.script.moment import Moment
+from peer.script.position.place import Place
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.threads import threads_to_mix
@@ -139,6 +140,12 @@ def test_a_large_optimizer_is_copied_and_serialised_later(tmp_path, monkeypatch,
     found = Moment.loaded(first, "cpu")
     torch.testing.assert_close(found.states[0]["state"], expected.states[0]["state"], rtol=0, atol=0, check_stride=True)
     assert found._replace(states=None) == expected._replace(states=None)
+
+
+def test_a_large_state_that_learns_is_serialised_at_once(monkeypatch):
+    monkeypatch.setattr("peer.script.copies.MAX_COPIED", 10)
+    saved = Moment(Place(), [{"prompt": torch.ones(20, requires_grad=True)}]).for_later("cpu")
+    assert Moment.loaded(saved, "cpu").states[0]["prompt"].requires_grad
 
 
 def test_a_full_disk_is_named_while_torch_serialises(tmp_path, monkeypatch):
