@@ -8,6 +8,8 @@ release, and so learn how early the job has ended. Therefore only `FREE_RELEASES
 
 Only the commands that create a device open this file. A site without it cannot know what it has sent, so it counts its
 budget as spent, as in `peer.store.privacy_ledger`.
+
+A job that ends before it has counted the records costs nothing. A job that has only counted them costs 5 % of its ε.
 """
 
 import contextlib

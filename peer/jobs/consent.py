@@ -1,4 +1,9 @@
-"""Describes what a job discloses, and decides whether a site's rule approves it."""
+"""Describes what a job discloses, and decides whether a site's rule approves it.
+
+The rule `code` approves a job that has the files and the program of one that the operator has approved. It asks again
+if the model would reach another member, or if the job sends a further kind of figure, reads a further column, has
+another `person`, or has less noise.
+"""
 
 import math
 import posixpath

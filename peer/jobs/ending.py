@@ -1,4 +1,8 @@
-"""Decides when a site's run of a job is over. Unlike `--until-done`, it never gives up on a site that is offline."""
+"""Decides when a site's run of a job is over. Unlike `--until-done`, it never gives up on a site that is offline.
+
+After `murmuration continue`, a job fails if only half of its sites remain. These can still export their provisional
+version.
+"""
 
 import math
 

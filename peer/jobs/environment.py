@@ -1,4 +1,8 @@
-"""The variables that give a job's script its own modules, and only the GPU that the site has chosen."""
+"""The variables that give a job's script its own modules, and only the GPU that the site has chosen.
+
+With a numbered GPU such as "cuda:1", the script sees only that GPU, as its first one. With "auto" or "cuda", it sees
+all GPUs. The value "cpu" hides the GPUs of NVIDIA and AMD, but not those of Intel or Apple.
+"""
 
 import json
 import os

@@ -2,6 +2,10 @@
 
 The shared state is no place for these figures, because all members read it. So a job's sites and its submitter ask
 each site directly: every few seconds while it trains, and once after its end. A laptop that was offline asks later.
+
+A site that trains with others sends its round, epoch, remaining time, loss and score. A site in a solo run sends no
+loss and no score. A script with differential privacy sends only its round and epoch. With other noise or a secret
+merge, a site sends only its round.
 """
 
 import contextlib

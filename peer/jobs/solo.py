@@ -3,6 +3,9 @@
 job submit --alone     each site trains by itself, and makes a version of its own
 job submit --measure   each site measures the job's first weights
 any other job          a site that only measures waits for the result, and measures that
+
+Without --from, a script's pooled values are only the local ones. So a script that measures a trained model must load
+that model's scale and classes together with its weights.
 """
 
 import contextlib

@@ -1,6 +1,9 @@
 """Lets each site score the model that each script has after its last line.
 
 A script waits for these files when its daemon no longer needs it. To the daemon, its last lines only take longer.
+
+A last model gets no score if a site is offline at the end, or if the code after the loop breaks `evaluate`. Flower
+clients and scripts with several ranks get none either.
 """
 
 import hashlib

@@ -1,4 +1,8 @@
-"""The content of a rehearsal's results.json, and its table. Times are seconds since a run's first step."""
+"""The content of a rehearsal's results.json, and its table. Times are seconds since a run's first step.
+
+A site has *missed* the epochs that its loop has skipped, and has *repeated* those that it has trained twice. Neither
+count has the steps of an isolated site that later drops its model. A run's time ends with its version.
+"""
 
 import statistics
 from collections.abc import Iterator, Sequence

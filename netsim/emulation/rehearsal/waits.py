@@ -3,6 +3,9 @@
 all loops wait ─▶ an event at a later epoch, round or share brings a site back ─▶ it happens now
                   a later second or a session of churn may bring one back     ─▶ the loops keep waiting
                   no site returns                                             ─▶ the wait expires now
+
+With `rounds.needs = "none"`, no loop waits here. An isolated site then waits `rounds.deadline_s` in each round, as a
+real one does, so a lower deadline shortens such a rehearsal.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Chooses the files that a job sends. Only code travels, unless the user includes more."""
+"""Chooses the files that a job sends. Only code travels, unless the user includes more.
+
+JSON files stay by default, because they can be data.
+"""
 
 import enum
 import fnmatch

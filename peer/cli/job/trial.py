@@ -1,4 +1,8 @@
-"""`job submit --try`: runs a job up to its first steps, at a temporary site that has no network."""
+"""`job submit --try`: runs a job up to its first steps, at a temporary site that has no network.
+
+The trial spends no ε. It has one site and ends early, so it does not check --sites, the exchange of models, the
+script's `test`, or the code after the loop.
+"""
 
 import contextlib
 import io

@@ -9,6 +9,8 @@ Such a device must not run ahead, because a neighbour that catches up would lose
 If each mix has the steps of all members and gives all the same model, they end after the same round instead: the second
 one without any steps. Each judges their agreement slightly differently, and a further round would change the last bits.
 If the model is sent in pieces, each piece needs these rounds.
+
+Under `modest`, `pairs` and `pushes`, the models never become equal, so the code after the loop gets the version.
 """
 
 import math

@@ -4,6 +4,11 @@ The swarm follows the newest call that is *backed*. Without one, it follows the 
 
 - if its sites have trained apart, and have half of the online rows;
 - or if the swarm repeats epochs, its sites have a fifth of all rows, and the sites that cannot go back have fewer.
+
+Going back needs the protocol `rounds`, with all-reduce or a complete graph. The swarm does not go back for a loop that
+has ended, nor for two halves of equal speed, because neither half is behind. It may also not go back for a large site
+that joins up to four rounds late. That site first plays the old rounds, which hardly count, and `status` does not list
+them as missed. The option --start-members avoids that case.
 """
 
 import math

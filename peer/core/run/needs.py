@@ -6,6 +6,10 @@
 
 A release lasts for the rest of the run, and is mutual. It spreads among the sites that still need each other.
 A job with *spare* sites needs only a number of them, so it waits only if more than those are absent.
+
+The first round waits for `rounds.start_members` without a time limit. A slow site is awaited while it reports work, but
+counts as missing after `rounds.max_wait_s`. A site that only measures is never needed, and a site whose privacy budget
+is spent counts as present. Under MoDeST and the asynchronous protocols, a site stops before its next local steps.
 """
 
 import math
