@@ -12,7 +12,7 @@ addresses of `A` ("unilateral connection upgrade"). If that fails, they agree on
 does not distort the measurement. `B` tries again after some minutes or when its addresses change, while the relay is in
 use.
 
-QUIC transfers models far slower than TCP (docs/research/benchmarks.md). So a QUIC connection in use is upgraded in the
+QUIC transfers models far slower than TCP (benchmarks/README.md). So a QUIC connection in use is upgraded in the
 same way, with TCP addresses only. The specification covers only relayed connections, so other implementations refuse
 this.
 
