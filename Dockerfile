@@ -4,6 +4,14 @@
 #   docker build -t murmuration:relay --target relay .     connects and relays: no torch
 # Without PyPI or a registry: name a base image with Python, venv, iproute2 and nftables (BASE), an image that is a folder
 # of wheels (WHEELS), and PIP_NO_INDEX=1. Or another index: PIP_INDEX_URL.
+#
+# Further build arguments:
+#   EXTRAS    optional parts, separated by commas: tables (the default), formats, pretrained, privacy
+#   PACKAGES  packages that your Python file or script imports. A job waits until the image has its requirements.
+#   TORCH     the build of torch, by its name in torch's index
+#
+# An image runs as any user, also with a read-only root and without capabilities. The image with torch has g++ for
+# torch.compile. With PIP_NO_INDEX=1, it has g++ only if BASE has it.
 ARG BASE=python:3.14-slim
 ARG WHEELS=scratch
 

@@ -11,6 +11,32 @@
 # PEERS: into how many shares the data is split. NEW, JOIN: more options of `swarm new` and `join`. DEVICE: a name for
 # each service with other data. OWN_VOLUME: set it if the service mounts a named volume at /var/lib/murmuration.
 # Without it, the device is in the volume `ticket`, which all containers can read, because `down` keeps only named ones.
+#
+# For your own model and data, write a second file in this folder, such as clinics.yaml. --trust takes the first 16
+# digits of `sha256sum task/patients.py`. If the Python file imports more than torch and NumPy, first build the image
+# with PACKAGES. The founder of a table needs the image with torch, as in hospitals.yaml.
+#
+#   # docker compose -f compose.yaml -f clinics.yaml up founder north south
+#   services:
+#     founder:
+#       environment: {NEW: --task /task/patients.py}
+#       volumes: ["./task:/task:ro"]
+#     north:
+#       extends: {file: compose.yaml, service: peer}
+#       environment: {DEVICE: north, OWN_VOLUME: 1, PEERS: 1, JOIN: --data /data/patients.csv --trust 3f9a0c1b5d7e2468}
+#       volumes: ["./north:/data:ro", "north:/var/lib/murmuration"]
+#     south:
+#       extends: {file: compose.yaml, service: peer}
+#       environment: {DEVICE: south, OWN_VOLUME: 1, PEERS: 1, JOIN: --data /data/patients.csv --trust 3f9a0c1b5d7e2468}
+#       volumes: ["./south:/data:ro", "south:/var/lib/murmuration"]
+#   volumes: {north: {}, south: {}}
+#
+# There are two untested ways to use several machines:
+# - Without an orchestrator, give the founder `ports: ["4001:4001"]`, set `internal: false` for the network, and run
+#   `docker compose up`. On the other machines, run `docker run ... murmuration join TICKET`. Tickets name the founder
+#   as /dns4/founder/tcp/4001.
+# - In swarm mode, push both images to a registry, set `driver: overlay` for the network, and put the volume `ticket` on
+#   shared storage. Then run `docker stack deploy -c compose.yaml murmuration`.
 
 x-device: &device
   init: true

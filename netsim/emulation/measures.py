@@ -1,4 +1,8 @@
-"""Measurements of real daemons, in the same rows as those of a simulation."""
+"""Measurements of real daemons, in the same rows as those of a simulation.
+
+A daemon is measured at its newest checkpoint, and has that checkpoint's round in a row by time. It counts as online
+once its trainer takes part, even without a link.
+"""
 
 import math
 from collections import Counter

@@ -1,4 +1,7 @@
-"""The events of a timeline, applied to real daemons: a crash is SIGKILL, a departure SIGTERM, an arrival a start."""
+"""The events of a timeline, applied to real daemons: a crash is SIGKILL, a departure SIGTERM, an arrival a start.
+
+Events choose their victims by the plan, and not by the real start times. So they hit the same peers as in a simulation.
+"""
 
 import signal
 import threading

@@ -1,4 +1,8 @@
-"""Writes the scenario of `murmuration sim DEVICE`: a real swarm's settings, members and sizes, and a failure."""
+"""Writes the scenario of `murmuration sim DEVICE`: a real swarm's settings, members and sizes, and a failure.
+
+Training begins with the initial model, and ends when daemons would make their first version. Tickets, votes, pauses
+and later versions are not simulated.
+"""
 
 import contextlib
 from collections import Counter

@@ -1,4 +1,7 @@
-"""Latencies and speeds of a real network: from a matrix, from the places of nodes, and from a table of devices."""
+"""Latencies and speeds of a real network: from a matrix, from the places of nodes, and from a table of devices.
+
+The rows of a matrix match the nodes by name, or else in order. FLASH's rates are assigned to the peers in turn.
+"""
 
 import math
 import re

@@ -1,6 +1,8 @@
 """Scenarios whose graph file is a mixing matrix. They mix with its weights, unless they name other ones.
 
 Each function gets the scenario's `file`, which is None for other graph families.
+The matrix gives x_i = Σ_j W_ij x_j, and may be asymmetric. The weight of a missing model goes to the local one.
+With `method.weights = { name = "metropolis" }`, a scenario uses only the matrix's graph.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,12 @@
-"""Decides whether a scenario's graph is an overlay or the physical network, and how it moves and splits."""
+"""Decides whether a scenario's graph is an overlay or the physical network, and how it moves and splits.
+
+With `topology.overlay`, events choose their victims in the network below it. Each part of a broken network forms its
+own overlay, so `topology.upkeep` does not change the neighbours.
+
+If `may_split`, peers catch up after an outage as daemons do, by the samples in each part of the partition. Otherwise a
+peer that is behind follows its median neighbour. With hops or `rounds.max_wait_s`, it compares its neighbours' samples.
+With more peers than `limits.max_members`, a peer counts only its neighbours as its part.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import count

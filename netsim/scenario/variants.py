@@ -4,6 +4,7 @@
     one place   the first peer has the samples and the speed of all, and nothing fails
 
 Both train with the local step of the file itself. A fitted file without a recipe gives them that of plain gossip.
+They send nothing, so they end after 50 rounds if bytes are the only limit.
 """
 
 from collections.abc import Mapping

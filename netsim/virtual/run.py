@@ -235,7 +235,10 @@ class Recorder:
         return quality._replace(accuracy=adopted.accuracy, right=adopted.right, merged=merged)
 
     def save_model(self, path: Path) -> None:
-        """Write the mean of the measured peers' models and moments. Offline peers count only if none is online."""
+        """Write the mean of the measured peers' models and moments. Offline peers count only if none is online.
+
+        A run or swarm that starts from this file begins its learning-rate schedule again.
+        """
         learning = self._world.learning
         if isinstance(learning, Evaluation):
             scenario, peers, state = self._world.scenario, self._here() or self.measured, learning.method_state

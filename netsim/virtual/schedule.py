@@ -1,4 +1,8 @@
-"""Schedules a scenario's timeline and churn on the clock of a world."""
+"""Schedules a scenario's timeline and churn on the clock of a world.
+
+A peer is online while it has a session and no event keeps it offline. An event that hits a share of the peers also
+counts the offline ones.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

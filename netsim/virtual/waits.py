@@ -2,6 +2,7 @@
 
 A peer *waits* from the end of its local steps to the start of the next ones. The rest that `rounds.interval_s` demands
 is no wait. A peer is *cut off* between two measurements if it can reach no neighbour at the second one.
+Waits are measured only for variants with a budget.
 """
 
 from collections import defaultdict

@@ -1,6 +1,7 @@
 """Chooses how much is measured, so that measuring takes at most a third of a run.
 
 The choice follows from counts of samples and never from a clock, so a run stays repeatable.
+A large model or test set first gets fewer measurements, then fewer test samples, and then fewer measured peers.
 """
 
 import math

@@ -3,6 +3,7 @@
     mix received shares ─▶ local steps ─▶ give shares ─▶ mix received shares ─▶ ...
 
 A peer never waits. After its last round it continues without local steps.
+Both protocols have no common rounds, so a peer is measured before its next local steps.
 """
 
 from collections.abc import Sequence
