@@ -109,14 +109,18 @@ def join(
 
     `evaluate` may also return a dictionary of numbers. Its first entry is the score, and that entry's name gives the
     direction. `test(model)` returns the same forms. It is called once for each version, and decides nothing.
+    A nested dictionary gives names such as `macro avg/f1-score`. The mean over the sites omits values that are not
+    finite. `test` has no time limit, and is never called without a daemon. In a swarm with noise or a secret merge, no
+    metric leaves the site.
 
     With `samples=0` beside a site with samples, this site only measures. `join` then waits for a version and loads
     it, and the loops are empty.
+    If no site has samples, as with streams, all sites train. In a job, `samples=0` always means that the site measures.
 
     Call `step(loss)` after each optimizer step. A round is an epoch over `samples`, or an equal part of a long one.
     `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is
     read from the model's input in the first step. After each round, the neighbours' models are mixed into `model`, in
-    place. Adam also gets the swarm's shared squares.
+    place. Adam also gets the swarm's shared second moments.
 
     Between two mixes, `model` drifts towards the local data. Validate and save the swarm's model instead:
 
@@ -128,28 +132,31 @@ def join(
     `average` is a moving average of the weights (EMA), or a list of them. It is a copy of the model or of one of its
     modules, such as torch's AveragedModel, or it has `shadow_params`. The script updates it as usual. After each mix,
     in `shared` and at the end, it has the average of the swarm's models instead of the local ones.
+    Sites that take different numbers of steps get slightly different averages.
 
     With `statistics="frozen"`, batch normalisation works at sites with unlike data. After three rounds, all sites train
     with the averaged running statistics, and clip their gradients to the usual norm from before.
+    Hooks apply this until the `with` block ends, so save a `state_dict` inside the block, and not the pickled model.
+    A script without a daemon does not freeze.
 
     With `statistics="local"`, batch normalisation keeps this site's running statistics, also in `shared` and at the
     end. That suits sites with other cameras or sensors. Versions and exports have the averaged statistics.
 
     Pass `unfreezes=True` if the script unfreezes layers later. All frozen parameters are then exchanged from the
-    start. With `False` they never are. By default they are exchanged if that costs little and the model has no LoRA
-    adapters. A script that unfreezes other parameters is stopped.
+    start. With `False` they never are. By default they are exchanged if the model has no LoRA adapters, and if they are
+    at most a million or at most as many as the trained ones. A script that unfreezes other parameters is stopped.
 
     The loop may count epochs or steps. A small site does fewer steps in a round and its progress is scaled up, so
     loops over epochs end together. A site whose loop ends early keeps pulling the model towards its data. In a loop
     over `swarm.range`, all sites do the same steps in a round. `by_epochs=False` gives any loop these equal steps, and
-    `by_epochs=True` gives it steps that follow the rows.
+    `by_epochs=True` gives it steps that follow the samples.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and the
     objects in `keep` get their saved `state_dict`. Layers that were unfrozen and the optimizers' groups return
     too. `epochs`, `batches` and `range` skip what is done, and what this site has missed. So does a loop that begins at
     `steps`. The schedulers in `keep` move with the loop. `round` has the number of rounds that the swarm has finished.
 
-    The loop may end by itself, or `step` ends the script when all rounds are done. Use `with` if the last lines need
+    The loop may end by itself, or `step` ends the script when all rounds are done. Use `with` if later code needs
     the swarm's final model. The end of the block waits for the other devices:
 
         with murmuration.join(model, samples=len(train_set), keep=[optimizer, schedule]) as swarm:
@@ -208,7 +215,7 @@ def make_private(
     Steps that a crash undoes also pay, and the loop ends when the budget is spent.
 
     Without a swarm that has `--epsilon`, the call needs `epsilon`, and gives no guarantee for a swarm's messages.
-    docs/training/private-scripts.md lists the leaks that only a reader of the script can find.
+    docs/training/data-protection.md#private-scripts lists the leaks that only a reader of the script can find.
     """
     check_packages(FOR_TRAINING)
     from peer.errors import need
@@ -237,6 +244,12 @@ def all_gather(name: str, value: Any) -> list[Any]:
 
     A value consists of numbers, texts, lists, dictionaries, arrays and tensors, and has at most 16 MB. Tuples return as
     lists, and tensors on the CPU. Raises `MurmurationError` if the sites have different names or shapes of arrays.
+
+    A swarm has at most 100 results, with 128 MB together. A swarm with a secret merge rejects these calls.
+
+    After `init_process_group`, all ranks must make the call together, so keep it out of `main_process_first()`. They
+    must pass the same `value`. Without a process group, all ranks must be on the daemon's machine. With Lightning on
+    several machines, pool in `setup`.
     """
     check_packages(FOR_TRAINING)
     from peer.script.pooling import values
@@ -245,7 +258,7 @@ def all_gather(name: str, value: Any) -> list[Any]:
 
 
 def pooled_mean_std(name: str, x: Any, *, axis: int | tuple[int, ...] = 0) -> tuple[Any, Any]:
-    """Return the mean and the standard deviation of each column of `x`, over the rows of all starting sites.
+    """Return the mean and the standard deviation of each column of `x`, over the samples of all starting sites.
 
         mean, std = murmuration.pooled_mean_std("inputs", x)
         x = (x - mean) / std
@@ -257,6 +270,7 @@ def pooled_mean_std(name: str, x: Any, *, axis: int | tuple[int, ...] = 0) -> tu
     include 0. Further ones get the length 1, so `axis=(0, 2, 3)` gives a scale for each channel of images.
 
     The site sends the count, mean and variance of each column. The result is fixed as in `all_gather`.
+    The deviation has `ddof=0`. The shards of several ranks are combined, and ranks with the same data count once.
     """
     check_packages(FOR_TRAINING)
     from peer.script.pooling import moments
@@ -297,6 +311,10 @@ def callback(
 
     The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
     optimizer, the schedule and the number of steps continue, unless the script passes `resume_from_checkpoint`.
+    The order of the data continues too, but a stream begins again. `train_loss` is the mean since the last start.
+
+    With `load_best_model_at_end`, `train` returns the global model of the round that this site's validation prefers.
+    Each new best score then saves a checkpoint, also between two `save_steps`.
     """
     check_packages(FOR_TRAINING)
     from peer.errors import need
@@ -329,6 +347,8 @@ def lightning_callback(
     The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
     optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`. The averages of other
     callbacks, such as WeightAveraging, follow the swarm without `average`.
+
+    The strategy `ddp_spawn` does not work, so use `ddp`.
     """
     check_packages(FOR_TRAINING)
     from murmuration.callbacks import CallbackOptions, LightningSwarm, lightning_base
@@ -356,6 +376,11 @@ def flower(
     `current_round`, which start at 1. `initial_parameters` replaces the call of `get_parameters`.
 
     A site that joins late or restarts calls `fit` once more, only to learn its number of examples.
+    If the first `fit` fails, the script restarts. A later failure costs one round.
+
+    If the sites draw different random weights, all continue from one site's first result. That needs the default method
+    and at least 1,000 such weights, so set a seed otherwise. `murmuration export` names the arrays `array_000`,
+    `array_001` and so on, and writes them as float32.
     """
     check_packages(FOR_TRAINING)
     from peer.script.flower.client import run_client

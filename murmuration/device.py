@@ -285,6 +285,7 @@ class Device:
         """Return the model of a version, in evaluation mode on the CPU.
 
         The default is the current version, or the newest model if there is none.
+        The model of a table takes encoded rows, so use `predict` for data frames.
         """
         with self._model_source(version) as source:
             stored = source.load_fitted()

@@ -2,6 +2,11 @@
 
 The ServerApp always starts at its first round. After a restart, a late join or `swarm finish`, it gets the saved
 models or else the current one, without training, until it has reached the swarm's round or its end.
+
+All ServerApps get the replies of all sites, so they stop early in the same round and keep the same best model. A reply
+with fewer than five examples stays at its site. A ServerApp gets only the local metrics if the swarm has noise, a
+secret merge or another protocol than `rounds`, or if the site was offline from that round until the version.
+A site of an app cannot only measure, because an app evaluates in its rounds.
 """
 
 import contextlib

@@ -1,4 +1,11 @@
-"""Tries a Flower app before a device is made, and compares it with the app of a swarm."""
+"""Tries a Flower app before a device is made, and compares it with the app of a swarm.
+
+These examples of Flower's repository (March 2026) ran unchanged on two sites, with small local data:
+
+    Flower 1.42   quickstart-pytorch, quickstart-pytorch-lightning, quickstart-sklearn, quickstart-numpy, fl-tabular,
+                  federated-vae, opacus, embedded-devices, supernode-authentication
+    Flower 1.27   advanced-pytorch and custom-mods, whose imports 1.42 lacks
+"""
 
 from collections.abc import Mapping
 from contextlib import closing

@@ -1,4 +1,8 @@
-"""The process of a training script, and its model. Imports torch."""
+"""The process of a training script, and its model. Imports torch.
+
+The exchange computes in float32 on the CPU, regardless of the script's default dtype, default device or autocast.
+torch has one default dtype for all threads, so another thread must name its `dtype` during `swarm.step`.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager

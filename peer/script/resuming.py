@@ -1,4 +1,7 @@
-"""Saves a script's state with each checkpoint of its model, and loads it in the next process. Imports torch."""
+"""Saves a script's state with each checkpoint of its model, and loads it in the next process. Imports torch.
+
+A script that is edited while its daemon runs counts as changed after its next crash, pause or repeat of epochs.
+"""
 
 import contextlib
 import hashlib

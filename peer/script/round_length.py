@@ -5,6 +5,9 @@ of epochs, or an equal part of one. So an epoch always ends with a mix, and the 
 
 An epoch is a pass over `samples`, until any site's loop shows another length. All sites then have their *own epochs*.
 They cover the same part of these in a round, and the typical epoch takes the place of the typical size.
+
+A small site takes fewer steps and also has a smaller weight in the mean, so its size would count twice. It therefore
+scales up its update, at most by the mean size of the sites divided by its own.
 """
 
 import math

@@ -2,6 +2,8 @@
 
 The script's word decides: `higher_is_better`, or else the name of the function. Otherwise higher is better, unless the
 score behaves like a loss. Such a score ranks no models, because it may also be an accuracy that falls.
+
+With a dictionary of metrics, the name of the first entry counts as that of the function. A lambda is shown as `metric`.
 """
 
 import math

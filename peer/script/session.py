@@ -58,17 +58,27 @@ class ScriptSession:
         return cursor.steps
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Count like `range(number)`, without the epochs that are done, or that this site has missed."""
+        """Count like `range(number)`, without the epochs that are done, or that this site has missed.
+
+        Each call of `epochs` or `range` is a *phase*, which may have its own optimizer. A restart skips the finished
+        phases. The code between them runs again, but its changes to the model and the optimizers are undone.
+        """
         return self._state.cursor.epochs(_checked(number, "swarm.epochs needs the number of epochs"))
 
     def range(self, number: int) -> Iterator[int]:
-        """Count like `range(number)`, without the steps that are done, or that this site has missed."""
+        """Count like `range(number)`, without the steps that are done, or that this site has missed.
+
+        One `step` may cover several numbers, as with accumulated gradients. If `number` depends on the site's samples,
+        pass `by_epochs=True` to `join`.
+        """
         return self._state.cursor.numbers(_checked(number, "swarm.range needs the number of steps"))
 
     def batches[T](self, loader: Iterable[T]) -> Batches[T]:
         """Yield the training batches of an epoch of `epochs`, without those that are done or missed.
 
         The iterator has the length of a whole epoch, and the loader's attributes, such as `dataset`.
+        In a resumed epoch, a shuffled `DataLoader` yields fewer batches. Other iterables load the batches that they
+        skip. A `StatefulDataLoader` in `keep` resumes by itself, if it is passed here without a wrapper.
         """
         cursor = self._state.cursor
         return Batches(loader, cursor.batches, lambda: cursor.num_epochs_begun)

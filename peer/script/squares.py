@@ -7,6 +7,9 @@ With pieces, Adam takes steps between `read` and `write`, so the store gets a co
 those steps, so its squares must keep them too. Otherwise a weight whose first gradient falls into that time is divided
 by almost 0. The method knows one number of steps, but a script's parameters may each have their own. So both copies
 convert by Adam's bias correction.
+
+Adam, AdamW, NAdam, RAdam, SparseAdam and any other optimizer with the state `exp_avg_sq` share their second moments.
+On a GPU, the two vectors stay there only if it has room for six copies of the model after the first round.
 """
 
 from dataclasses import replace

@@ -6,6 +6,10 @@ the model alone. One minute does no harm in a long run, but it can be half of a 
 A site that saves keeps all others waiting. So large scripts save in the rounds whose number is a multiple of a power of
 two. Sites with similar disks choose the same one, and a slower site's rounds are among those of the faster ones.
 With pieces, cycles take the place of rounds.
+
+From about three million parameters, a checkpoint is written while the loop runs. The loop waits for the write if memory
+is scarce, with personal layers, with `--epsilon`, and with `train.checkpoint_every_s = 0`. It also waits while a
+sharded or quantized optimizer is serialised.
 """
 
 import contextlib

@@ -1,6 +1,9 @@
 """Gives scripts that have drawn different random weights a common start. Imports torch.
 
 Shapes: D exchanged parameters.
+
+From a million parameters, these weights are sent in half precision, so the founder rounds its own copy too. Tensors
+that all sites have loaded stay exact.
 """
 
 import math
