@@ -4,6 +4,9 @@
         traits = frozenset({Trait.TRUSTING, Trait.WEIGHTED})
 
 A subclass inherits traits only if it defines no method or property, because other code may break their promises.
+
+On a device, only the trainer imports a plug-in. So `swarm new` and `swarm set` record its traits in `method.traits`.
+The simulator reads them from the class.
 """
 
 import enum

@@ -8,6 +8,10 @@ The local steps run on a model z of their own. Each piece has its *turn* once in
 So each weight is mixed as often as without pieces, and its correction is only one short round late. The base contains
 no step that is under way, so all members keep the same one. The stages and the squares count cycles as their rounds.
 
+`rounds.total`, `rounds.max_age_rounds` and a task's learning-rate schedule count the short rounds. Local steps,
+intervals, patience, evaluations, and a script's checkpoints and `swarm.round` count cycles. No tensor is split, so a
+model with few or very unequal tensors has fewer pieces.
+
 A member that has missed rounds is *behind* for one cycle. Its pieces are *outdated*: it sends them without values,
 takes the mean of the others, and drops its local steps.
 

@@ -19,6 +19,9 @@ it again.
 *Backups.* A device restored from a backup would fork its chain with its next entry. So before writing, the shell waits
 until `num_confirmed` is positive or the device has been alone for a while. Peers return the lost entries.
 
+*Hostile members.* A changed entry has a wrong signature, and a replayed one changes nothing. If a peer announces an
+entry but never sends it, other peers are asked. `tests/system/attacks/state/` tests hostile members over real links.
+
 Invariants (tests/core/replication/): Connected replicas end with equal heads. An accepted entry is never replaced by
 another with the same number. No message causes an exception. Memory is bounded by members and links.
 """

@@ -1,4 +1,8 @@
-"""Reports a script's learning rate to the other sites, and pauses their momentum after its return."""
+"""Reports a script's learning rate to the other sites, and pauses their momentum after its return.
+
+The model has forgotten a site that was offline, so that site's first update is large. Server momentum would repeat the
+update, and overshoot.
+"""
 
 from peer.core.messages import LocalRate
 from peer.core.rounds.snapshots import RoundReady
