@@ -3,6 +3,8 @@
 Where one class has most rows, a constant answer has a high accuracy. AUC and average precision show whether the model
 ranks the rows of the other classes first. With several such classes, both are means over them, each against the rest.
 
+In a swarm with `method.site_weights = "off"`, both figures cover only the local samples.
+
 Source: the interval of AUC is from [DeLong, DeLong & Clarke-Pearson 1988, Comparing the Areas under Two or More
 Correlated Receiver Operating Characteristic Curves], and that of average precision from [Boyd, Eng & Page 2013, Area
 under the Precision-Recall Curve: Point Estimates and Confidence Intervals].

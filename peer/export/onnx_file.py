@@ -1,6 +1,8 @@
 """Converts a model to ONNX, and checks that onnxruntime gives the same outputs. Imports torch.
 
 torch follows the model through a few of this device's samples. The file gets their shapes, and none of their values.
+
+torch cannot convert a model whose Python code branches on its inputs.
 """
 
 import contextlib

@@ -2,6 +2,8 @@
 
 `from_pretrained` gives random values to the tensors that a folder lacks. So only a folder with all of them gets a
 configuration.
+
+Tied weights are written under all their names, so `safetensors.torch.load_model` needs `strict=False` for them.
 """
 
 import json

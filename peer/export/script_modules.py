@@ -1,6 +1,8 @@
 """Builds torch modules from a script's tensors, for the formats that only torch, transformers or peft can write.
 
 Frozen tensors are not exchanged. They are read from the pretrained model that the script has loaded.
+
+The result of a job, and a member that does not train, know that model's name, but not a site's local folder.
 """
 
 import json

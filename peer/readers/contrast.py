@@ -1,6 +1,8 @@
 """Converts an image to the 8-bit RGB that models expect. An export contains this code.
 
 The rule depends only on the image, so every site gets the same pixels from the same file.
+
+Of a colour image with 16 bits, only the upper 8 are read.
 """
 
 from typing import Any

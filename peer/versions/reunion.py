@@ -1,4 +1,8 @@
-"""Replaces the local log by a branch that wins against it (`peer.core.versions.branches`), and tells all members."""
+"""Replaces the local log by a branch that wins against it (`peer.core.versions.branches`), and tells all members.
+
+The replaced versions are *set aside*. They lose their numbers, but `--cid` can use them until this happens again.
+Bans stay in force. A rollback stays too, unless its target was set aside.
+"""
 
 from collections.abc import Sequence
 

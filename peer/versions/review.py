@@ -1,6 +1,9 @@
 """Checks a version that was made without this site, and wakes the swarm if it serves the site badly.
 
 An *objection* changes the site's data stamp. So all members see news.
+
+A site cannot wake the swarm after the last round of `rounds.total`, after a rollback, or with scripts. The default
+version then stays.
 """
 
 import structlog

@@ -4,6 +4,11 @@ A ban becomes an entry of the log. That entry is a rollback to the last version 
 covers no data. So all members continue from that version.
 If the member has taught every version, training continues from the current one.
 A ban that keeps the model gets no entry.
+
+The rollback needs a majority of the remaining members. Without one, they make a provisional version from their present
+models. After the last round of `rounds.total`, they roll back, but train only if that limit is raised.
+Only the bans of founders and majorities have this effect, and the automatic ban of a copied key has none.
+`swarm unban` does not undo the rollback, but `swarm rollback` does.
 """
 
 from peer.core.messages import PeerId

@@ -10,6 +10,8 @@ majority, the log may branch, and `branches.py` chooses the branch that stays.
 
 Members without a majority make *provisional* versions. These have no number, and the next version or rollback discards
 them. Commands use the *default* version: the newest one, unless it lacks sites that the previous default has served.
+
+Under a robust rule, the shares that decide this count sites instead of samples, because an attacker can claim any size.
 """
 
 import math

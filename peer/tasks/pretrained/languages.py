@@ -1,4 +1,7 @@
-"""Guesses whether texts are in another language than English, and measures how much of them a tokenizer knows."""
+"""Guesses whether texts are in another language than English, and measures how much of them a tokenizer knows.
+
+The guess uses letters and frequent short words, so it can miss a language with plain Latin letters.
+"""
 
 import re
 from collections.abc import Sequence

@@ -5,6 +5,10 @@
     date        a number, and the categories month, weekday and hour
     all vectors ─▶ perceptron
 
+A device averages the models of recent rounds, and keeps the average with the lowest validation loss of all sites.
+Scores and versions use that model. It is not kept with another algorithm, an outer optimizer, overlap, noise or a
+secret merge. With small validation sets, more rounds can still lower the accuracy on new samples.
+
 Shapes: N rows, K columns, J knots, F frequencies, E entries of a column's vector, P parts of a model, C outputs.
 
 Source: [Gorishniy, Rubachev & Babenko 2022, On Embeddings for Numerical Features in Tabular Deep Learning].

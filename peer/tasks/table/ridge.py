@@ -4,6 +4,9 @@ Strongly correlated columns differ in directions with a tiny variance, which gra
 weights are a buffer that no optimizer trains. Each site solves for them (`ridge_step.py`), and mixing averages them.
 They count only as far as the held-out rows of all sites favour them.
 
+The rest of the model answers a row that has an outlier, or that lacks a number which the regressions need. A swarm has
+no regressions with fixed `scales`, noise or a secret merge. With `--from`, it has them only if the old swarm has.
+
 Shapes: N rows, K columns with numbers or dates, F features, R regressions, C outputs.
 """
 

@@ -4,6 +4,8 @@ A window overlaps another one if its end is the other's start, or the reverse. H
 pairs in any order. Series with few different values also match by chance. The same search with reversed held-out
 series measures that chance.
 
+The search needs equal values, so it misses windows that are scaled one by one.
+
 Shapes: N samples, L steps of a series.
 """
 

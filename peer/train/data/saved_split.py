@@ -7,6 +7,9 @@
 A new sample may still be an edited one, if training samples have vanished without a match. Its *doubt* is the chance
 that a model has trained on it. The doubt never ends, because each version continues from the one before it.
 
+A backup has no sketches. So edited samples are not recognised in the first new file after a restore. A rolling export,
+such as the last twelve months, also raises the doubt, unless the table has ids of persons.
+
 Shapes: N present samples, K known samples.
 """
 

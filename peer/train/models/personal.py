@@ -3,6 +3,9 @@
 The swarm's optimizer moves only the exchanged vector. So these layers get their own, with the same gradients and rate:
 Adam if the swarm's steps ignore the gradient's scale, and otherwise SGD. It starts anew in each round. So a checkpoint
 needs only the weights, and a resumed run repeats an uninterrupted one.
+
+The local step `zeroth-order` cannot train these layers. The selectors `head` and `lora`, and the pattern `include`,
+freeze all layers that they leave out.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,8 @@
-"""Compares the swarm's table model with the best one that a site could train alone. Imports torch."""
+"""Compares the swarm's table model with the best one that a site could train alone. Imports torch.
+
+The gain is not measured with MoDeST or a secret merge. For a large table, the site's models train beside the rounds,
+so an early version may lack the gain.
+"""
 
 import threading
 from collections.abc import Callable, Iterable

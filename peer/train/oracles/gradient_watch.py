@@ -1,4 +1,8 @@
-"""Watches the local gradients for signs of a mistake in this site's data. Imports torch."""
+"""Watches the local gradients for signs of a mistake in this site's data. Imports torch.
+
+A column in another unit changes the size of the gradients. So does a rare class at a very small site, which is
+harmless.
+"""
 
 import math
 

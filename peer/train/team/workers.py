@@ -2,6 +2,9 @@
 
 Unless such a worker is forked, it has none of its parent's modules. It imports the main script again, and then
 unpickles its `Process`: first the settings that all processes inherit, and then its target.
+
+Each worker runs the top level of the task's file again. So that level must start no workers, and a worker does not see
+later changes of global variables.
 """
 
 import multiprocessing

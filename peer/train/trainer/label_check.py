@@ -1,4 +1,9 @@
-"""Finds wrong labels with the help of the neighbours' models. Imports torch."""
+"""Finds wrong labels with the help of the neighbours' models. Imports torch.
+
+A device whose data merely differ is not named. In a swarm of two, both members report the contradiction, because
+neither can know which is right. After a restart the check may find nothing, because the models have memorised the
+wrong labels. It seldom finds wrong labels at a device with a single class. Nothing of the check leaves the device.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
