@@ -79,7 +79,7 @@ TOPICS = {
 
 def main() -> None:
     """Print the list."""
-    print("Run one with `python -m benchmarks.NAME`. Results: docs/research/benchmarks.md")
+    print("Run one with `python -m benchmarks.NAME`. Results: benchmarks/README.md")
     print("The times are rough estimates for all cases on two cores.")
     for topic, benchmarks in TOPICS.items():
         print(f"\n{topic}")

@@ -5,6 +5,9 @@ upload. The script itself times its loop, in all rounds. `status` divides the st
 training must agree with the script's. Disk and memory are the peaks of a site, in model sizes. The memory is that of
 the script without mapped files. `written` is a site's share of all real writes to the machine's disks, so nothing else
 should run. The run ends with the loops, before the version. Prints a table and one JSON line.
+
+One step of a round is real, and the others sleep as if a GPU computed. All sites share the machine's cores, which
+lengthens mixing.
 """
 
 import argparse

@@ -4,6 +4,14 @@
 
 It plays the bundled scenario `six-methods` with a team's Python file, so that `swarm new` fits each method by a trial.
 It prints two tables, and draws `comparison.png`. Finished runs are not repeated.
+
+Sixteen peers learn the digits (Dirichlet 0.3) with a perceptron, so `dadao` runs A²CiD². No setting was tuned on the
+five seeds. The figures are those of training, and not of versions. Seconds and bytes are medians, measured every 2 s.
+
+    hub loss       a physical network loses its three hubs after 5 s. Other paths remain, and forwarded bytes count
+    churn          sessions last 40 s on average, and absences 20 s
+    slow devices   four peers have a tenth of the speed
+    attackers      three peers send the negated mean, four times as large
 """
 
 import argparse

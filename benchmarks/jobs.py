@@ -10,6 +10,9 @@ The time is from the first submission to the last result. Accuracy is on a fifth
 
 `--endurance N` runs the script N times at two sites, one job after the other. It compares each daemon after five jobs
 and after N.
+
+Flower has its default settings, but no TLS, telemetry or update check. The app declares no dependencies, so Flower
+installs nothing.
 """
 
 import argparse

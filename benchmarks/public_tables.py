@@ -9,6 +9,7 @@ cross-validation.
 
 The exit code is 1 if a version is more than 0.03 behind, and beyond the 95 % margin of that difference.
 The list was fixed before the first run. `meats` is a further case, with two sites.
+The penalties of our ridge regressions were chosen on `meats`, `ais` and `chem_proc_yield`.
 """
 
 import argparse

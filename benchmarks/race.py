@@ -6,6 +6,9 @@ Four sites run `race_script.py`, each in a network namespace with a line of 20 M
 `swarm new`, and rounds of a fixed length. hivemind has local updates and delayed averaging, and the same rounds.
 The loss is the mean over the sites' local models. The time counts from a site's first step, so it leaves out our
 transfer of the first weights, and hivemind's sites begin with the same seed. Prints one JSON line for each way.
+
+The sites train a small language model inside one of 25 million parameters. hivemind 1.1.12 waits for a running average
+before its next local step.
 """
 
 import argparse

@@ -10,6 +10,8 @@ accuracy, or R² for amounts. Sites are simulated, with the trainer's own code.
 
 The second table has the files in examples/kinds, each with its metric and number of rounds. It adds the score before
 training, the bytes that a site sends, and the processor minutes of all sites together and of the one device.
+
+The test sets of the first table are small, so one sample can decide a comparison.
 """
 
 # N rows

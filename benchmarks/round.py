@@ -13,6 +13,9 @@ checkpoints, encryption and Adam's second moments, and torchft has none of these
 
 torchft needs its own environment: `pip install torchft psutil numpy 'opentelemetry-sdk<1.40'`, with Python 3.12.
 Nothing else should run, because disk and bytes are those of the whole machine. Prints a table and one JSON line.
+
+The GPT has fused AdamW and rounds of three steps. Most of our stop is spent in passes over main memory, so it depends
+on the machine. Rounds of MoDeST and DADAO begin at least `rounds.interval_s` apart, which is one second here.
 """
 
 import argparse

@@ -20,6 +20,8 @@ The ways in one process have the same first weights and batches.
 
 All sites are honest. `largest_ratio` is the largest change of a model beside the usual one, and `outliers` counts the
 models that `method.max_change` has taken for broken.
+
+The published figures use ten classes of BANKING77 (Casanueva et al. 2020, CC BY 4.0) as the texts.
 """
 
 import argparse

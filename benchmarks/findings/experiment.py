@@ -344,7 +344,7 @@ def page(experiment: Experiment, runs: VariationRuns) -> str:
         "",
         experiment.setup,
         "",
-        "docs/research/experiments.md has the finding, and explains the tables.",
+        "benchmarks/README.md has the finding, and explains the tables.",
         "",
         *_rows(experiment, runs),
         "",

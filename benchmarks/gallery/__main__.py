@@ -8,6 +8,14 @@
 It prints a line for each run, and then a table with the means of the seeds. The exit code is 1 if the swarm misses a
 limit, unless the manual documents a miss of that size. Choose settings with other seeds than the default ones.
 Delete the cache after a change of a script.
+
+FedAvg takes a mean after each epoch, and one place runs the same epochs on all samples. All scores are on samples that
+no site has. *Best* is the worst of the checkpoints that the sites have chosen by their own validation sets. The swarm
+may be one point worse than FedAvg, its loss 2 % higher, and the GAN's distance 1.5 times as large.
+
+With the split `classes`, each class is at one site. With `home`, four in five of its images are. The `cameras` differ
+in brightness and contrast. The published figures use Shakespeare's plays as the book, and ten classes of BANKING77
+(Casanueva et al. 2020, CC BY 4.0) as the texts.
 """
 
 import argparse

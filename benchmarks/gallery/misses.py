@@ -1,4 +1,4 @@
-"""The misses that docs/research/benchmarks.md explains, and the exit code of the gallery's programs."""
+"""The misses that benchmarks/README.md explains, and the exit code of the gallery's programs."""
 
 import sys
 from collections.abc import Mapping

@@ -2,7 +2,12 @@
 
     python -m benchmarks.ordinary_jobs [JOB ...] [--keep FOLDER] [--limit-s SECONDS]
 
-The exit code is 1 if a job misses. `docs/research/benchmarks.md` describes the checks.
+A job passes if all sites have the same version, and no log has the same warning or failure three times. The smallest
+site's model must also reach 80 % of the way from a constant guess to a linear model in one place, on fresh samples.
+The exit code is 1 if a job misses.
+
+The data is generated from one seed. The largest site has four times the samples of the smallest, and their targets are
+skewed. The data is easy, so the scores can reveal a wrong model, but cannot rank the methods.
 """
 
 import argparse

@@ -6,6 +6,12 @@ Each swarm runs by `murmuration emulate`. A run's name is CASE/DISTURBANCE/SEED,
 The program prints a line for each run, and then a table with the means of the seeds. The exit code is 1 if a run fails,
 if `adam` or `sgd` misses the gallery's limit, or if an outage costs a variant more than five points.
 A miss that the manual documents has its own limit.
+
+Three sites train for 30 epochs, and repeat none. The third site joins after ten epochs (`late-join`), or leaves its
+loop then and stays online (`early-stop`). From epoch 10 to 20, it is stopped (`outage`) or suspended (`freeze`). In the
+middle of epoch 10, it is killed (`kill`), or all sites are restarted (`restart`). In the case `unequal`, it has six of
+the ten classes. FedAvg is a low bar for Adam, because it shares no second moments. So compare with the undisturbed
+swarm too.
 """
 
 import argparse

@@ -5,6 +5,17 @@
 The table has the mean of each case and event over its seeds, and its difference from the undisturbed runs of these
 seeds. The exit code is 1 if a run fails, or if the mean of the exports or the last models loses more than two points.
 Each finished run stays in --logs, so the same command resumes after a kill. Delete that folder to measure again.
+
+The sites train a perceptron on 3,200 images for 30 epochs. Two have 30 % of the samples each, and the others 21 and
+19 %. The case `adam` has `OneCycleLR`, and `sgd` has momentum and a cosine schedule. During a partition, the other
+sites take 20 times as long for a step. No epochs pass while all loops wait, so the site then returns after seconds.
+
+    fast-site            the smallest site is cut off from epoch 3 to its epoch 25
+    finishes-alone       the same, but it returns after its loop
+    halves               the two small sites are cut off from epoch 3 to their epoch 25
+    two-cuts             two sites are cut off from epoch 3 to 15, and another pair from 16 to 28
+    stopped              a large site is stopped from epoch 3 to 27; small-site-stopped: the smallest one
+    late-join            a large site joins at epoch 27, so the others repeat epochs and train longer
 """
 
 import argparse
