@@ -1,6 +1,9 @@
 """`murmuration curves`: sends the curves of a running device to TensorBoard, MLflow or Weights & Biases.
 
 It is a separate process that reads the daemon's history. So a slow or broken tracker never disturbs training.
+
+Each device is one run, in an experiment or group with the swarm's name. `row_of` names the curves. The trackers' own
+variables apply, such as MLFLOW_TRACKING_TOKEN and WANDB_MODE. With WANDB_MODE=offline, a later call begins a new run.
 """
 
 import contextlib

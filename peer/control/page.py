@@ -1,4 +1,9 @@
-"""Serves the status page, and decides who may use its buttons."""
+"""Serves the status page, and decides who may use its buttons.
+
+The page is on loopback, where every user of the machine can connect. So a link works once, and only the browser that
+has used it gets the figures. That browser can make tickets with the default terms, pause training and download the
+model. A download runs `murmuration export`, which runs the swarm's code only if the device trusts it.
+"""
 
 import base64
 import hashlib

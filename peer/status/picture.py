@@ -1,4 +1,7 @@
-"""The data of the page's picture of the swarm: its links, and each member's share in the model."""
+"""The data of the page's picture of the swarm: its links, and each member's share in the model.
+
+Only this device's links show relays and arriving models, because other members do not report theirs.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

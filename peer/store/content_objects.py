@@ -20,6 +20,7 @@ A file whose length differs from its root block also becomes a partial.
 
 An index with any damage, even in one row, is set aside and rebuilt in this way. The pins are restored from their copy.
 If that is lost too, every object is pinned as `recovered`. An index of a later version is an error and stays unchanged.
+`murmuration store unpin CID --reason recovered` releases such an object.
 """
 
 import hashlib

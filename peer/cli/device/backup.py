@@ -1,4 +1,7 @@
-"""The commands that move a device or end its membership: `backup`, `restore`, `leave` and `move`."""
+"""The commands `backup` and `restore`.
+
+A restored device with the same samples brings no new data, so it neither wakes the swarm nor undoes a rollback.
+"""
 
 import gzip
 import io

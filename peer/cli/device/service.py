@@ -1,4 +1,8 @@
-"""The command `service`: runs a device under systemd or launchd."""
+"""The command `service`: runs a device under systemd or launchd. The file for launchd has not been tried on macOS.
+
+`murmuration run` exits with 0 after a stop, with 1 after a failure that may pass, and with 2 if a setting or file must
+be changed. A service restarts it after 1, but not after 0 or 2. A second Ctrl-C gives 130, and saves nothing.
+"""
 
 import contextlib
 import os

@@ -1,4 +1,7 @@
-"""`swarm new --from`: reads the task, the model and the current settings of an old swarm from its devices."""
+"""`swarm new --from`: reads the task, the model and the current settings of an old swarm from its devices.
+
+With `--add-class`, the old classes keep their weights, and a new class starts with zeros.
+"""
 
 from collections.abc import Sequence
 from itertools import chain
