@@ -80,7 +80,7 @@ RECIPES: Mapping[str, Recipe] = {
         hint="any connected graph; the paper mixes after every single step (local_steps = 1)",
     ),
     "hops": Recipe(
-        summary="The exact mean of all members in about log₂ n hops, then momentum.",
+        summary="The exact mean of all members by all-reduce, then momentum.",
         source="[Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual"
         " Classification]",
         hint="honest members that can reach each other; the paper has a server",

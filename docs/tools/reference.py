@@ -38,9 +38,8 @@ and choices, except very high limits. A *component* is a table such as `{ name =
 
 NEW_SWARMS = """\
 With the default method, `swarm new` chooses these settings for each kind of task. The last two columns show when models
-are sent in half precision or as [quantized deltas](../concepts/compression.md), called changes. A script gets its
-momentum (`script_momentum`), its squares and `mean_of_two` only
-[with Adam](../training/scripts.md#what-a-script-gets)."""
+are sent in half precision or as [quantized deltas](../concepts/averaging.md#compression). A script gets its
+momentum (`script_momentum`), shared second moments and `mean_of_two` only [with Adam](../training/scripts.md)."""
 
 PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"}
 """The help text of a counter begins with such a mark if only one protocol uses the counter."""
@@ -219,7 +218,7 @@ def _takes(setting: Setting) -> str:
 def _new_swarms() -> Iterable[str]:
     yield from ("## New swarms", "", NEW_SWARMS, "")
     settings = ("round_momentum", "squares_every", "mean_rounds", "max_growth", "max_change", "rounds.leaves")
-    sizes = (f"sent from {profiles.HALF_BYTES // 1000} kB", "changes from")
+    sizes = (f"sent from {profiles.HALF_BYTES // 1000} kB", "quantized deltas from")
     yield from table_head("task", *(f"`{name}`" for name in settings), *sizes)
     for kind, row in profiles.PROFILES.items():
         numbers = (row.momentum, row.squares_every, row.mean_rounds, row.max_growth, row.max_change)

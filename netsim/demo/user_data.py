@@ -410,7 +410,9 @@ def caveat(found: DemoComparison) -> str:
         return ""
     lines = []
     if any(one.alternative for one in found.devices):
-        lines.append("Alone is the better of scikit-learn's gradient boosting and linear model, on that device's rows.")
+        lines.append(
+            "Alone is the better of scikit-learn's gradient boosting and linear model, on that device's samples."
+        )
     if margin := uncertainty(found.metric, float(np.mean([together for _, together in pairs])), found.test_samples):
         lines.append(f"Each figure is uncertain by {margin}, because the test set has {found.test_samples:,} samples.")
     if (gaining := sum(together > alone for alone, together in pairs)) < len(pairs):

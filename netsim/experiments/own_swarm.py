@@ -107,8 +107,8 @@ class OwnSwarm:
         drawn = [site for site in self._sites.values() if not site.path]
         if drawn and self._peer.data.path:
             facts.append(
-                f"The rows of {listed([site.name for site in drawn])} are drawn from this device's data, so the results"
-                " cannot show what their own data adds. Give their files with --data NAME=FILE."
+                f"The samples of {listed([site.name for site in drawn])} are drawn from this device's data, so the"
+                " results cannot show what their own data adds. Give their files with --data NAME=FILE."
             )
         elif drawn:
             facts.append("Their samples are drawn at random from the task's data.")

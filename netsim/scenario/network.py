@@ -104,7 +104,7 @@ def check_network(scenario: Scenario) -> None:
     if scenario.recipe == DEFAULT and topology.method_graph.name not in (HOPS.name, "complete"):
         warn_once(
             f"recipe {DEFAULT!r} is plain gossip on the graph {topology.method_graph.name!r};"
-            " --set topology.overlay=hops runs hops above it"
+            " --set topology.overlay=hops runs the all-reduce above it"
         )
     if graph_moves(scenario):
         if topology.upkeep != "static" or scenario.world.membership != "directory":

@@ -23,7 +23,7 @@ def _exchange(scenario: Scenario) -> str:
     if not traits.all_members_train:
         return f"a sample of the members trains in each round{network}"
     if hops_of(scenario):
-        return f"the exact mean of all models in each round, added up in hops{network}"
+        return f"the exact mean of all models in each round, by all-reduce{network}"
     graph = f"graph {_named(topology.method_graph)}{network}"
     if topology.sampler != type(topology)().sampler:
         graph += f", partners chosen by {_named(topology.sampler)}"

@@ -511,9 +511,9 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
     if method.features.hops:
-        return "models are added up in hops"
+        return "models are averaged by all-reduce"
     if scenario.method.mean_rounds > 1 or method.features.squares_every:
-        return "a running mean is kept, or squares are shared"
+        return "a running mean is kept, or second moments are shared"
     if overlap_of(scenario.protocol):
         return "local steps go on while models travel"
     delivery = traits_of(scenario.protocol.name).delivery

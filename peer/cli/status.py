@@ -113,7 +113,7 @@ def _watch(console: Console, current: Callable[[], RenderableType], interval_s: 
 def peers(folder: Path, as_json: bool) -> None:
     """List the members of the swarm and their latest figures, as seen by the device in DIR (default: here).
 
-    A member's figure is measured on the common test set. Without one, it is measured on that member's held-out rows.
+    A member's figure is measured on the common test set. Without one, it is measured on that member's held-out samples.
     Members publish their figures about once a minute. The table has newer rounds, and hides outdated figures.
 
     "rating" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best

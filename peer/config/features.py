@@ -172,7 +172,7 @@ def _why_no_channel(settings: SharedSettings) -> str:
 def _why_no_squares(settings: SharedSettings) -> str:
     method = settings.method
     lacks_them = Trait.ADAM_MOMENTS not in traits_in(method, "step") and method.script_fit == "off"
-    of_step = _first({f"step {method.step.name!r} has no squares": lacks_them})
+    of_step = _first({f"step {method.step.name!r} has no second moments": lacks_them})
     return _why_no_channel(settings) or _why_not_mixer(method, Trait.LINEAR) or of_step
 
 

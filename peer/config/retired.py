@@ -38,7 +38,7 @@ def as_run_today(swarm: SwarmFile) -> Migration:
     has_squares = method.squares_every > 0
     retired = (  # a setting, today's value, whether it matters in this swarm, and its rule
         ("squares_packed", True, has_squares, "Each shared square takes one byte."),
-        ("script_squares", "all", has_script and has_squares, "Large scripts share Adam's squares too."),
+        ("script_squares", "all", has_script and has_squares, "Large scripts share Adam's second moments too."),
         ("limits_momentum", True, has_script and has_squares, "The number of sites limits a script's momentum."),
         ("half_start", True, has_script and method.changes, "Large scripts send first weights in half precision."),
     )

@@ -210,7 +210,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             'Largest share of one site in the model, with site_weights = "rows".',
             gt=0.0,
             le=1.0,
-            larger="closer to training on all rows in one place",
+            larger="closer to training on all samples in one place",
             smaller="small sites count more, and a false size does less harm",
             since="0.4.0",
             change="between rounds",
@@ -219,8 +219,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     max_stretch: Annotated[
         float,
         setting(
-            "A site with less than the mean number of rows does fewer local steps at a higher learning rate, at most "
-            'by this factor. Only with site_weights = "rows" and the step adam.',
+            "A site with less than the mean number of samples does fewer local steps at a higher learning rate, at "
+            'most by this factor. Only with site_weights = "rows" and the step adam.',
             ge=1.0,
             le=100,
             larger="less work at small sites",
@@ -233,8 +233,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "While an exchange takes long, the steps of local_epochs grow by up to this factor, and slow devices do "
-            "fewer and longer steps. Only with hops, weights by rows and the step adam. 1: only slow devices change "
-            "their steps; this needs only weights by rows. 0: speeds change no steps.",
+            "fewer and longer steps. Only with the all-reduce, weights by samples and the step adam. 1: only slow "
+            "devices change their steps; this needs only weights by samples. 0: speeds change no steps.",
             ge=0.0,
             le=100,
             larger="fewer rounds on slow lines; models drift further apart between two mixings",
@@ -262,7 +262,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     round_momentum: Annotated[
         float,
         setting(
-            "Nesterov momentum on the mean of all members. Only with the plain mean, on a complete graph or in hops.",
+            "Nesterov momentum on the mean of all members. Only with the plain mean, on a complete graph or with the "
+            "all-reduce.",
             ge=0.0,
             le=0.95,
             larger="fewer rounds, but the model may overshoot",
@@ -291,8 +292,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     changes: Annotated[
         bool,
         setting(
-            "Whether members send only the change of a round, in four bits a parameter. A member with another model "
-            "gets the whole one. Only with hops, codec half and a quorum of 1.",
+            "Whether members send quantized deltas: a round's update in four bits a parameter. A member with another "
+            "model gets the whole one. Only with the all-reduce, codec half and a quorum of 1.",
             used_if="mixes_in_rounds",
             since="0.7.0",
         ),
@@ -301,7 +302,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         bool,
         setting(
             "Whether devices train during the exchange. Each round then sends one of up to eight pieces of the model, "
-            "and has an eighth of the local steps. This can cost accuracy on unlike sites. Only with changes.",
+            "and has an eighth of the local steps. This can cost accuracy on unlike sites. Only with "
+            "quantized deltas.",
             used_if="mixes_in_rounds",
             since="0.8.0",
             change="with a new trainer",
@@ -310,8 +312,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     exact_tensors: Annotated[
         bool,
         setting(
-            "Whether codec half and changes leave small tensors in float32: biases, normalisations and constants. In a "
-            "script, this also applies to each tensor with a first value above 2,048.",
+            "Whether codec half and quantized deltas leave small tensors in float32: biases, normalisations and "
+            "constants. In a script, this also applies to each tensor with a first value above 2,048.",
             since="0.8.0",
         ),
     ] = False
@@ -333,7 +335,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         bool,
         setting(
             "Whether figures, versions, exports and a script's `shared()` use the mean of the last two rounds, in "
-            "which a swing between unlike sites cancels. Only with shared squares or momentum, and mean_rounds = 1.",
+            "which a swing between unlike sites cancels. Only with shared second moments or momentum, and "
+            "mean_rounds = 1.",
             used_if="mixes_in_rounds",
             since="0.8.0",
         ),
@@ -342,8 +345,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         Literal["off", "automatic"],
         setting(
             "Whether the method follows a training script. automatic: each script gets the codec and size limit for "
-            "its model, a common start, the running mean, and shared squares if it trains with Adam. off: it gets "
-            "only what the other settings name, and neither a running mean nor squares.",
+            "its model, a common start, the running mean, and shared second moments if it trains with Adam. off: it "
+            "gets only what the other settings name, and neither a running mean nor second moments.",
             since="0.7.0",
         ),
     ] = "off"
@@ -360,8 +363,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     script_momentum: Annotated[
         float,
         setting(
-            "The momentum of a script that shares Adam's squares, if round_momentum is 0. It is at most 1 - 1/n for n "
-            "equal sites, and 0 if any member's script has several optimizers.",
+            "The momentum of a script that shares Adam's second moments, if round_momentum is 0. It is at most "
+            "1 - 1/n for n equal sites, and 0 if any member's script has several optimizers.",
             ge=0.0,
             le=0.95,
             larger="fewer rounds on unlike sites, but the model may overshoot",
@@ -385,13 +388,13 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     pairs_from: Annotated[
         int,
         setting(
-            "Size from which scripts that send changes add up their models in groups of two, unless the graph hops has "
-            "parameters. At any size, sums then count the steps of their members, so all scripts end after the same "
-            "round. 0: neither.",
+            "Size from which scripts that send quantized deltas add up their models in groups of two, unless the graph "
+            "hops has parameters. At any size, sums then count the steps of their members, so all scripts end after "
+            "the same round. 0: neither.",
             unit="parameters",
             ge=0,
             le=10**15,
-            larger="fewer hops",
+            larger="an all-reduce with fewer stages",
             smaller="fewer bytes",
             used_if="mixes_in_rounds",
             since="0.8.0",
@@ -400,13 +403,13 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     held_squares_every: Annotated[
         int,
         setting(
-            "Replaces squares_every for scripts that send changes. They share the squares first in the second round, "
-            "and Adam gets them again in every round. 0: off.",
+            "Replaces squares_every for scripts that send quantized deltas. They share the second moments first in the "
+            "second round, and Adam gets them again in every round. 0: off.",
             unit="rounds",
             ge=0,
             le=1_000_000,
             larger="fewer bytes",
-            smaller="the squares follow the gradients sooner",
+            smaller="the second moments follow the gradients sooner",
             used_if="mixes_in_rounds",
             since="0.8.0",
         ),
@@ -526,7 +529,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "A device mixes as soon as it has this round's models from ceil(quorum * linked neighbours). If sites "
-            "count by their rows, it also needs this share of the rows. In hops, this applies to each group.",
+            "count by their samples, it also needs this share of the samples. In the all-reduce, this applies to each "
+            "group.",
             ge=0.0,
             le=1.0,
             larger="slow neighbours are waited for, up to the deadline",
@@ -582,7 +586,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         bool,
         setting(
             "Whether a member with a slow line only sends its model to a fast member, and fetches the mean. Only with "
-            "hops and a quorum of 1.",
+            "the all-reduce and a quorum of 1.",
             since="0.6.0",
             change="between rounds",
             used_if="mixes_in_rounds",
@@ -605,8 +609,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     last_wait_s: Annotated[
         float,
         setting(
-            "Longest wait of a script's last lines for unfinished sites with a fifth of the rows that are unreachable. "
-            "It is 20 times as long if they have two thirds.",
+            "Longest wait of the code after a script's loop for unfinished, unreachable sites that have a fifth of the "
+            "samples. It is 20 times as long if they have two thirds.",
             unit="s",
             ge=0.0,
             le=86_400 * 7,

@@ -18,9 +18,9 @@ class Gain(msgspec.Struct, frozen=True, kw_only=True):
 
     def lines(self) -> list[str]:
         return [
-            f"{self.metric} on {self.rows:,} rows, with 95 % intervals",
+            f"{self.metric} on {self.rows:,} samples, with 95 % intervals",
             f"together  {self._in_words(self.together, '%')}",
-            f"alone     {self._in_words(self.alone, '%')}, by {self.alternative} on this site's rows",
+            f"alone     {self._in_words(self.alone, '%')}, by {self.alternative} on this site's samples",
             f"gain      {self._in_words(self.difference, 'points', sign='+')}: {self._verdict()}",
         ]
 

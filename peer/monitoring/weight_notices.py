@@ -83,7 +83,7 @@ def how_sites_count(swarm: SwarmFile) -> str:
         return "equally"
     if reason := features_of(swarm).rows.why_off:
         return f"equally, because {reason}"
-    return "by their rows" + (f", each at most {100 * method.max_share:g} %" if method.max_share < 1 else "")
+    return "by their samples" + (f", each at most {100 * method.max_share:g} %" if method.max_share < 1 else "")
 
 
 def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:

@@ -53,7 +53,7 @@ TABLE_METHODS: Mapping[str, Settings] = {
 NOT_FOR_TABLES = {
     "bristle": "sends only the last layer of a pretrained model, and a table has none. Against attackers, use"
     " --method monna",
-    "pbt": "never averages models, so sites with different rows learn no more than alone. Use --method d-psgd",
+    "pbt": "never averages models, so sites with different samples learn no more than alone. Use --method d-psgd",
 }
 NEED_CLASSES = ("knfu", "prototypes")
 

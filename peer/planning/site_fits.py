@@ -57,9 +57,13 @@ def with_choice(swarm: SwarmFile, weights: SiteWeights | None, max_share: float 
     if weights is None and max_share is None:
         return swarm
     if weights == "equal" and max_share is not None:
-        raise ConfigError("--max-share caps a site that counts by its rows; leave it out, or use --site-weights rows")
+        raise ConfigError(
+            "--max-share caps a site that counts by its samples; leave it out, or use --site-weights rows"
+        )
     if weights != "equal" and (reason := features_of(swarm).rows.why_off):
-        raise ConfigError(f"sites cannot count by their rows, because {reason}; leave out --site-weights, --max-share")
+        raise ConfigError(
+            f"sites cannot count by their samples, because {reason}; leave out --site-weights, --max-share"
+        )
     if swarm.method.site_weights == "off":
         swarm = with_every_site(counted_by_rows(swarm), swarm.limits.model_max_bytes // 2)
     return replace(swarm, method=replace(swarm.method, site_weights=weights or "rows", max_share=max_share or 1.0))

@@ -72,7 +72,7 @@ class ScriptSquares:
         states = list(by_name.values())
         if not self.are_shared:
             names = listed(self._process.optimizers.facts().adam_names)
-            self._learner.on_notice(SCRIPT_FITTED, f"the script trains with {names}, so its coarse squares are shared")
+            self._learner.on_notice(SCRIPT_FITTED, f"the script trains with {names}, so its second moments are shared")
         whole = self._learner.state.store if self._learner.turns.has_pieces else store
         store[BETA2] = whole[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
         self.follow(plan)

@@ -178,7 +178,7 @@ class ScriptTrainer:
         self._threads = 0 if self.learner.turns.has_pieces else threads_to_mix(config.train.threads, self.learner.x)
         self._slice_ends_at: float | None = None  # None: the script runs until the round's steps are done
         if config.script_fit == "off" and not script.is_client:
-            on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared squares and no common start.")
+            on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared second moments and no common start.")
         state = self.learner.state
         self._loop.is_trained = bool(state.gossip_step or state.steps)
         if FIRST_SCORE in state.store:

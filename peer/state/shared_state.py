@@ -464,7 +464,7 @@ class SharedState:
         elif any(text and is_histogram(key) for key, text in puts.items()):
             self._notices.say(
                 "histograms",
-                "This device has no room to publish its histograms, so the swarm's AUC during training lacks its rows.",
+                "This device has no room to publish its histograms, so the swarm's running AUC lacks its samples.",
                 "The choice of a version does not depend on them. Fewer shared values or bans would make room.",
             )
 

@@ -176,11 +176,11 @@ class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def basis(self) -> str:
         """With an `alternative`: what was compared, and what follows from it."""
-        basis = f"on {self.rows:,} rows of {self.data}. Alone is {self.alternative} on this site's rows."
+        basis = f"on {self.rows:,} samples of {self.data}. Alone is {self.alternative} on this site's samples."
         if abs(self.together - self.alone) <= self.margin:
             margin = format_metric(self.metric, self.margin)
             advice = "The command evaluate compares on a larger test file."
-            return f"{basis} These rows show no clear difference: up to {margin} may be chance. {advice}"
+            return f"{basis} These samples show no clear difference: up to {margin} may be chance. {advice}"
         return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
 
 
@@ -306,7 +306,7 @@ def describe_common_metric(status: Status) -> tuple[str, str]:
     members = "one member" if common.members == 1 else f"{common.members} members"
     flat = common.rounds_without_progress
     between = interval_suffix(status.metric, common.value, common.effective_rows or common.rows)
-    figure = f"{format_metric(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
+    figure = f"{format_metric(status.metric, common.value)} on {common.rows:,} held-out samples of {members}{between}"
     if common.ranked is not None:
         figure = f"{common.ranked}; {status.metric} {figure}"
     if common.num_missing:

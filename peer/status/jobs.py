@@ -165,7 +165,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         """The score in words, or ""."""
         if self.score is None:
             return ""
-        rows = f" on {self.score_rows:,} rows" if self.score_rows else ""
+        rows = f" on {self.score_rows:,} samples" if self.score_rows else ""
         median = " at the median site" * (self.version is not None and self.version.headline.is_median)
         return f"{self.metric} {format_metric(self.metric, self.score)}{rows}{median}"
 

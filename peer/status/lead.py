@@ -54,10 +54,10 @@ def _swarm_figure(status: Status) -> tuple[str, str]:
     if status.why_not_common:
         return "", f"The swarm has no figure, because {status.why_not_common}."
     if common is None or common.members < 2:
-        return "", "The swarm has no figure until two members report results on their held-out rows."
+        return "", "The swarm has no figure until two members report results on their held-out samples."
     if common.ranked is not None:
         return f"AUC {common.ranked.auc.value:.3f}", f"{capitalised(describe_common_metric(status)[0])}."
-    rows = f"on {common.rows:,} held-out rows of {common.members} members"
+    rows = f"on {common.rows:,} held-out samples of {common.members} members"
     interval = interval_suffix(metric, common.value, common.effective_rows or common.rows)
     missing = f" Not yet included: {common.num_missing} more." if common.num_missing else ""
     return _named(metric, common.value), f"{capitalised(metric)} {rows}{interval}.{missing}"

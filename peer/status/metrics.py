@@ -122,7 +122,7 @@ class MetricsTable(msgspec.Struct, frozen=True, kw_only=True):
         for label, cells, size, remark in self.lines():
             figures = ", ".join(f"{title} {cell}" for title, cell in zip(titles, cells, strict=True) if cell != UNKNOWN)
             if figures and self.has_sizes and size != UNKNOWN:
-                figures += f" ({size})" if size == UNWEIGHTED else f" on {size} rows"
+                figures += f" ({size})" if size == UNWEIGHTED else f" on {size} samples"
             if label == MEAN or len(self.sites) <= max_sites:
                 lines.append(f"{label}: {'; '.join(filter(None, [figures, remark])) or 'no figures'}")
         return lines + ["`murmuration report` has those of each site"] * (len(self.sites) > max_sites)

@@ -82,8 +82,8 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         Advice(
             "train again at all sites with `murmuration run DIR --new-run -- COMMAND`", "submit the job again"
         ).within(
-            "Test the export on the rows there. If a site has joined after the end, {}. A script needs `with` to judge "
-            "if it has several processes, or if its last lines change the model's tensors."
+            "Test the export on the samples there. If a site has joined after the end, {}. A script needs `with` to "
+            "judge if it has several processes, or if the code after its loop changes the model's tensors."
         ),
         may_be_outage=True,
     ),

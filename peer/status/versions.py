@@ -151,7 +151,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         members = f"{self.members} of {len(self.sites)} members"
         total = sum(site.rows for site in self.sites)
         present = sum(site.rows for site in self.sites if site.is_present)
-        return f"{members}, {100 * present / total:.0f} % of the rows" if total else members
+        return f"{members}, {100 * present / total:.0f} % of the samples" if total else members
 
     @property
     def figure(self) -> str:
@@ -166,7 +166,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     def in_words(self) -> str:
         if self.value is None:
             return ""
-        data = "held-out rows" if self.is_held_out else "rows of the common test set"
+        data = "held-out samples" if self.is_held_out else "samples of the common test set"
         data += " at the median site" * self.is_median
         auc = "" if self.auc is None else f"AUC {self.auc}, "
         figure = f"{auc}{self.metric} {format_metric(self.metric, self.value)}" + f" on {self.rows:,} {data}" * bool(
@@ -259,7 +259,7 @@ def continuation(run: str, earlier: int) -> str:
     model = f"version {earlier}" if earlier else "the model of an earlier run"
     return (
         f"{run} continues {model}. "
-        "So its score may be too high if an earlier run has trained on the tested rows, as in a cross-validation."
+        "So its score may be too high if an earlier run has trained on the tested samples, as in a cross-validation."
     )
 
 

@@ -219,8 +219,8 @@ class SavedVersions:
         figures = self.figures(version)
         if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
             notes.append(
-                f"Its figure on held-out rows may be too high. The data of {listed(unmatched)} has changed, "
-                "and an earlier model may have trained on some of these rows."
+                f"Its figure on held-out samples may be too high. The data of {listed(unmatched)} has changed, "
+                "and an earlier model may have trained on some of these samples."
             )
         for idea, (lacks, _) in MISSING_IDEAS.items():
             if sites := sorted(names[peer] for peer in names.keys() & figures if figures[peer].missing_idea == idea):

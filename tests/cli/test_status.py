@@ -288,7 +288,7 @@ def test_no_daemon(device: Path, capsys: pytest.CaptureFixture[str], monkeypatch
 
 def test_how_all_members_get_on() -> None:
     common = CommonStatus(value=0.912, members=3, rows=1254)
-    assert "91.2 % on 1,254 held-out rows of 3 members, likely 90 to 93 %\n" in re.sub(
+    assert "91.2 % on 1,254 held-out samples of 3 members, likely 90 to 93 %\n" in re.sub(
         " +\n", "\n", shown(a_status(common=common))
     )
     flat = msgspec.structs.replace(common, rounds_without_progress=260)

@@ -200,7 +200,7 @@ def test_the_system_counts() -> None:
 
 def test_the_common_figure_and_rounds_without_progress_are_told() -> None:
     common = CommonStatus(value=0.912, members=3, rows=1254, rounds_without_progress=260)
-    line = "All together: 91.2 % on 1,254 held-out rows of 3 members, likely 90 to 93 %. No progress for 260 rounds."
+    line = "All together: 91.2 % on 1,254 held-out samples of 3 members, likely 90 to 93 %. No progress for 260 rounds."
     assert line in a_view(common=common).explains
     assert "held-out" not in a_view().explains
 

@@ -71,7 +71,7 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
     assert re.search(r"together +8\d\.\d % \(.*\nalone +7\d\.\d % \(.*\ngain +\+", printed["evaluate"])
     assert "ROC curve" in (devices.folder / "report.html").read_text()
     assert (devices.folder / "heart-model" / "README.md").exists()
-    assert re.search(r"Together \d+ %, alone \d+ %, on \d+ rows .* Alone is ", printed["status"].splitlines()[-1])
+    assert re.search(r"Together \d+ %, alone \d+ %, on \d+ samples .* Alone is ", printed["status"].splitlines()[-1])
     right = [line.rsplit(",", 1)[1] for line in (ROOT / "examples/heart/test.csv").read_text().splitlines()[1:]]
     for name in NAMES:
         answers = (

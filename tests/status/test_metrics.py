@@ -86,9 +86,9 @@ def test_figures_have_their_rows_and_a_weighted_mean():
     sites = [site("north", {"f1": 0.9}, rows=300), site("west", {"f1": 0.5}, rows=100)]
     table = metrics_table([*sites, site("east", {"f1": 0.1}, rows=1000, is_external=True)])
     assert table.in_words(max_sites=3)[1:] == [
-        "west: f1 0.5 on 100 rows",
+        "west: f1 0.5 on 100 samples",
         "mean: f1 0.7 (unweighted)",
-        "east (external): f1 0.1 on 1,000 rows",
+        "east (external): f1 0.1 on 1,000 samples",
     ]
     assert table.weighted_mean("f1") == (0.8, 400)
     assert TABLE.weighted_mean("f1") is None

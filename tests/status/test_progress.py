@@ -69,4 +69,7 @@ def test_steps_appear_only_if_they_differ_within_a_program():
 def test_weighted_and_plain_means_share_no_column():
     table, script = (JobRow(name="", id="", metric="f1", score=0.5, score_rows=rows) for rows in (40, 0))
     assert score_columns([script]) == {"score": ["f1 0.5"]}
-    assert score_columns([table, script]) == {"score": ["f1 0.5 on 40 rows", "-"], "unweighted score": ["-", "f1 0.5"]}
+    assert score_columns([table, script]) == {
+        "score": ["f1 0.5 on 40 samples", "-"],
+        "unweighted score": ["-", "f1 0.5"],
+    }

@@ -61,7 +61,7 @@ class HopPlan[Node: int | str]:
 
 
 class Hops:
-    """Members add up their models in about log₂ n hops, so that each gets the exact mean of all.
+    """An all-reduce in about log₂ n stages, called hops, which gives each member the exact mean of all models.
 
         hop 0:  within groups of up to 4;      hop k:  between the two halves of a block of 2^k groups
 

@@ -75,7 +75,7 @@ def measured_files(
             )
             return Selection((folder / CODE).absolute(), code, {})
     warn(f"This job sends the current folder's files, and not those of job {name}, because {why}.")
-    click.echo("        If they hold out other rows, the model is measured on its training rows.", err=True)
+    click.echo("        If they hold out other samples, the model is measured on its training samples.", err=True)
     return None
 
 

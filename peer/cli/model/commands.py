@@ -118,7 +118,9 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool,
         stored, found = evaluated(device, data, folder, with_alone=not no_alone)
     own = None if device.peer.train.measure_only else device.peer.data.path
     if data is not None and own is not None and Path(data).resolve() == own.resolve():
-        click.echo(f"warning The model has trained on most of {data}. Without DATA, held-out rows are used.", err=True)
+        click.echo(
+            f"warning The model has trained on most of {data}. Without DATA, held-out samples are used.", err=True
+        )
     show_origin(stored, folder)
     for one in found:
         if as_json:

@@ -95,7 +95,7 @@ TASK_OPTIONS = (
     click.option(
         "--site-weights",
         type=click.Choice(["rows", "equal"]),
-        help="How much each site counts: by its rows (the default), or all the same.",
+        help="How much each site counts: by its samples (the default), or all the same.",
     ),
     click.option(
         "--max-share",

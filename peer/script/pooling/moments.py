@@ -28,7 +28,7 @@ class _Summary(NamedTuple):
 
     def joined(self, other: _Summary) -> _Summary:
         if other.shape != self.shape:
-            raise TrainerError(f"one batch has rows of the shape {self.shape}, but another has {other.shape}")
+            raise TrainerError(f"one batch has samples of the shape {self.shape}, but another has {other.shape}")
         if other.names != self.names:
             raise TrainerError("the batches have different columns")
         return self._replace(num_rows=self.num_rows + other.num_rows, columns=self.columns.joined(other.columns))
@@ -38,8 +38,9 @@ def pooled_mean_std(name: str, x: Any, axis: int | tuple[int, ...] = 0) -> tuple
     """Return the mean and the deviation over `axis` of all sites' `x`. Raises `TrainerError`."""
     with calling("pooled_mean_std", name) as call:
         own, num_rows, batch = _moments_of(x, axis)
+        # Sites compare and store this text, so its words must not change.
         form = f"the {len(own.names)} columns {', '.join(own.names)}" if own.names else f"rows of the shape {own.shape}"
-        content = f"the exact count, mean and variance of {len(own.columns):,} columns, from {num_rows:,} rows"
+        content = f"the exact count, mean and variance of {len(own.columns):,} columns, from {num_rows:,} samples"
         pooled = decode(result_of(call, encode(own), form=form, content=content), type=PooledMoments)
         mean, std = np.reshape(pooled.means, own.shape), np.reshape(pooled.deviations, own.shape)
         return _like(batch, mean), _like(batch, np.where(_is_zero(_like(batch, std)), 1.0, std))
@@ -92,7 +93,7 @@ def _summary_of(batch: Any, axis: int | tuple[int, ...]) -> _Summary:
     else:
         rows = batch.detach() if isinstance(batch, torch.Tensor) else np.ma.asarray(batch)
     if not rows.ndim:
-        raise TypeError(f"this {type(batch).__name__} has no rows")
+        raise TypeError(f"this {type(batch).__name__} has no samples")
     axes, names = _axes_of(axis, rows.ndim), tuple(map(str, getattr(batch, "columns", ())))
     if names and axes != (0,):
         raise TrainerError("a data frame has one result for each column, so leave out `axis`")
@@ -107,7 +108,7 @@ def _axes_of(axis: int | tuple[int, ...], num_axes: int) -> tuple[int, ...]:
         raise TrainerError(f"`axis` is {axis!r}, but the data has the axes 0 to {num_axes - 1}")
     axes = tuple(sorted({one % num_axes for one in given}))
     if 0 not in axes:
-        raise TrainerError("`axis` must include 0, the axis of the rows; for the channels of images, pass (0, 2, 3)")
+        raise TrainerError("`axis` must include 0, the axis of the samples; for the channels of images, pass (0, 2, 3)")
     return axes
 
 

@@ -25,7 +25,9 @@ def metrics_notes(tables: list[MetricsTable]) -> str:
     values = [value for site in sites for value in (*site.validation.values(), *site.test.values())]
     notes = {
         "Each site counts once in a mean, whatever its size.": True,
-        "The test rows have chosen nothing, if the scripts use them only in “test”.": any(site.test for site in sites),
+        "The test samples have chosen nothing, if the scripts use them only in “test”.": any(
+            site.test for site in sites
+        ),
         "An external site has only measured, and is in no mean.": any(site.is_external for site in sites),
         f"{NOT_FINITE} is a value that is not finite, and no mean includes it.": None in values,
         "The log of a site has the error of its failed function.": any(site.failure for site in sites),

@@ -28,7 +28,7 @@ def answer_plots(figures: SetFigures) -> list[str]:
     negatives = sum(group.count for group in groups) - positives
     if min(positives, negatives) < MIN_CLASS_ROWS:
         return []
-    classes = " Each row counts once for each class." if figures.num_classes > 2 else ""
+    classes = " Each sample counts once for each class." if figures.num_classes > 2 else ""
     return [_roc(groups, classes), _calibration(joined(groups, MAX_DOTS), classes)]
 
 
@@ -48,8 +48,8 @@ def _roc(groups: Sequence[AnswerGroup], classes: str) -> str:
     chart.line(DIAGONAL, LOCAL, width=1, is_dashed=True)
     chart.line(roc_points(groups), ALL)
     caption = (
-        f"ROC curve, from {len(groups)} groups of at least {MIN_ROWS} rows. Guessing gives the dashed line. "
-        f"Groups cut the corners, so the curve of single rows usually lies above this one.{classes}"
+        f"ROC curve, from {len(groups)} groups of at least {MIN_ROWS} samples. Guessing gives the dashed line. "
+        f"Groups cut the corners, so the curve of single samples usually lies above this one.{classes}"
     )
     return chart.figure(caption)
 
@@ -75,7 +75,7 @@ def _residuals(groups: Sequence[AnswerGroup]) -> str:
     chart.line([(x_range[0], 0.0), (x_range[1], 0.0)], LOCAL, width=1, is_dashed=True)
     for dot in dots:
         chart.dot(*dot)
-    return chart.figure(f"Residuals: mean and standard deviation in groups of at least {MIN_ROWS} rows.")
+    return chart.figure(f"Residuals: mean and standard deviation in groups of at least {MIN_ROWS} samples.")
 
 
 def online_spans(events: Sequence[MemberEvent], last_round: int) -> dict[str, list[XY]]:

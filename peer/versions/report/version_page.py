@@ -105,7 +105,7 @@ class VersionPage:
         conclusion = f"One model from {sites}."
         entries = [(str(len(row.sites)), "sites"), (f"{row.round:,}", "rounds")]
         if rows := sum(site.rows for site in row.sites if site.share):
-            entries.insert(1, (f"{rows:,}", "training rows"))
+            entries.insert(1, (f"{rows:,}", "training samples"))
         if overall is not None:
             value = escape(f"{overall.metric} {format_metric(overall.metric, overall.value)}")
             if row.auc is not None:
@@ -152,33 +152,34 @@ class VersionPage:
 
     def _tested_on(self, overall: SetFigures) -> str:
         if overall is self._common:
-            return f"on the {overall.rows:,} rows of the common test set"
+            return f"on the {overall.rows:,} samples of the common test set"
         if self._row.is_median:
             return "at the median site, which a few hostile sites cannot move far"
-        return f"on {overall.rows:,} held-out rows" if overall.rows else "in the mean of the sites' scripts"
+        return f"on {overall.rows:,} held-out samples" if overall.rows else "in the mean of the sites' scripts"
 
     def _left_out(self) -> str:
         policy = Disclosure.for_swarm(self._swarm)
         if policy.has_noisy_size:
-            return "The numbers of rows have noise. The report has no scores, because no noise would cover them."
+            return "The numbers of samples have noise. The report has no scores, because no noise would cover them."
         if reason := policy.why_hidden:
-            return f"This report has no sizes and no figures from the sites' own rows, because {reason}."
-        return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} rows."
+            return f"This report has no sizes and no figures from the sites' own samples, because {reason}."
+        return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} samples."
 
     def _epsilon(self) -> float | None:
         return max((site.epsilon for site in self._row.sites if site.epsilon is not None), default=None)
 
     def _about_tested_rows(self) -> str:
         if self._swarm.task.name == SCRIPT_TASK:
-            return "The tested rows are the validation set of each site's script."
+            return "The tested samples are the validation set of each site's script."
         if any(site.has_unmatched_rows for site in self._figures.values()):
-            return "The tested rows are held out."
-        return "No site has trained on its tested rows."
+            return "The tested samples are held out."
+        return "No site has trained on its tested samples."
 
     def _sites(self) -> str:
         overall = self._overall
         metric = overall.metric if overall else "metric"
-        head = ("site", "training rows", "share", "local steps", "tested rows", metric, "95 % interval", "AUC", "ε", "")
+        sizes = ("training samples", "share", "local steps", "tested samples")
+        head = ("site", *sizes, metric, "95 % interval", "AUC", "ε", "")
         rows = [self._site_cells(site) for site in self._row.sites]
         if overall is not None:
             total = sum(site.rows for site in self._row.sites)
@@ -199,17 +200,17 @@ class VersionPage:
         notes = ["The share is a site's weight in the merge."]
         if self._row.is_held_out:
             notes.append(self._about_tested_rows())
-            notes.append("They also decided which model is the best, so new rows may give a slightly lower figure.")
+            notes.append("They also decided which model is the best, so new samples may give a slightly lower figure.")
         if overall is not None and (ranked := overall.ranked) is not None:
             constant = format_metric(ACCURACY, ranked.constant_accuracy)
             notes.append(f"The classes are unequal, so always answering the common one has the accuracy {constant}.")
             notes.append(
                 "The likeliest class is seldom the rare one, so choose a threshold on its probability instead."
             )
-            notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
-            notes.append("A site has no AUC in this table if too few of its tested rows have the rare class.")
+            notes.append("The AUC of all sites comes from groups of samples, so it is slightly too low.")
+            notes.append("A site has no AUC in this table if too few of its tested samples have the rare class.")
         if self._row.is_held_out and self._common is not None:
-            notes.insert(0, "This table shows the sites' held-out rows, not the common test set.")
+            notes.insert(0, "This table shows the sites' held-out samples, not the common test set.")
         return f"<h2>Sites</h2>{table([head[place] for place in used], cells, numeric)}{_paragraph(*notes)}"
 
     def _site_cells(self, site: SiteRow) -> list[str]:
@@ -217,7 +218,7 @@ class VersionPage:
         measured = figures.held_out if self._row.is_held_out else figures.common
         remarks = ["offline at the merge" * (not site.is_present), "has not signed yet" * (not site.has_signed)]
         if site.has_signed and measured is None and self._row.is_held_out:
-            remarks.append(f"has no figure, which needs {MIN_ROWS} held-out rows")
+            remarks.append(f"has no figure, which needs {MIN_ROWS} held-out samples")
         return [
             site.name,
             _count(site.rows),
@@ -240,9 +241,11 @@ class VersionPage:
         head = ("site", "metric", "together", "alone", "gain", "rows", "model alone", "result")
         rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in sorted(gains.items()))
         tested = " or ".join(sorted({gain.data.replace(" here", " at the site") for gain in gains.values()}))
-        note = f"Each site compares this version with a model from its own rows alone, on {tested}."
+        note = f"Each site compares this version with a model from its own samples alone, on {tested}."
         if any(gain.alternative and abs(gain.together - gain.alone) <= gain.margin for gain in gains.values()):
-            note += " Few rows show only a large gain. “murmuration evaluate DIR FILE” compares on a larger test file."
+            note += (
+                " Few samples show only a large gain. “murmuration evaluate DIR FILE” compares on a larger test file."
+            )
         return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
 
     def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent], has_curve: bool, of_sites: str) -> str:
@@ -273,7 +276,9 @@ class VersionPage:
         if self._overall and (plots := answer_plots(self._overall)):
             return plots, ""
         if any(site.main and site.main.groups for site in self._figures.values()):
-            return [], _paragraph("Plots of the model's answers need more tested rows at each site, and of each class.")
+            return [], _paragraph(
+                "Plots of the model's answers need more tested samples at each site, and of each class."
+            )
         return [], ""
 
     def _events(self, events: Sequence[MemberEvent]) -> str:

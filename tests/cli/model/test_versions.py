@@ -185,7 +185,7 @@ def test_the_report_has_the_figures_of_evaluate_and_keeps_names_as_text(says: Sa
     version = site_of().add_version()
     measured = json.loads(says("evaluate", "north", "--json"))
     page = report(says)
-    assert f"accuracy {100 * measured['value']:.1f} %</em> on {measured['samples']} held-out rows" in page
+    assert f"accuracy {100 * measured['value']:.1f} %</em> on {measured['samples']} held-out samples" in page
     assert mentions(page, f"ROC curve … Calibration … Learning curve … {version.sha256.hex()} … method.step")
     assert HOSTILE not in page
     assert "&lt;img src=x&gt;" in page
@@ -298,8 +298,10 @@ def test_headline_and_status_use_the_common_test_set_and_json_keeps_the_held_out
     held_out = SetFigures(ACCURACY, 0.889, 0.3, 18)
     row = signed_again(*(SiteFigures(held_out, SetFigures(ACCURACY, one, 0.4, 254)) for one in (1.0, 0.811, 0.811)))
     assert (row.value, row.rows, row.is_held_out) == (pytest.approx(0.889), 54, True)
-    assert "accuracy 81.1 % on 254 rows of the common test set" in VersionStatus(state="ready", current=row).in_words()
-    assert mentions(report(says), "accuracy 81.1 %</em> on the 254 rows of the common test set … 88.9 %")
+    assert (
+        "accuracy 81.1 % on 254 samples of the common test set" in VersionStatus(state="ready", current=row).in_words()
+    )
+    assert mentions(report(says), "accuracy 81.1 %</em> on the 254 samples of the common test set … 88.9 %")
 
 
 def test_report_and_commands_warn_of_rows_that_were_not_matched(says: Says, capsys) -> None:
@@ -309,7 +311,7 @@ def test_report_and_commands_warn_of_rows_that_were_not_matched(says: Says, caps
     sites = [sound, sound, msgspec.structs.replace(sound, has_unmatched_rows=True)]
     for text in (signed_again(*sites).figure, origin(capsys), page := report(says)):
         assert "too high" in text
-    assert "No site has trained on its tested rows" not in page
+    assert "No site has trained on its tested samples" not in page
     assert not favours_earlier_models(sites, is_robust=True), "one hostile site must not remove the previous version"
     assert favours_earlier_models(sites[1:], is_robust=True)
 

@@ -83,7 +83,7 @@ async def test_it_shows_all_and_fits(tmp_path: Path, nursery: trio.Nursery, brow
             "relayed",
             "Together\n90.5 %",
             "Alone\n76.2 %",
-            "the same 1,042 held-out rows of 3 devices",
+            "the same 1,042 held-out samples of 3 devices",
             "5 online, 1 not answering, 1 lost",
             f"411\thall-pi, kitchen\t{MARKUP}",
         ):
@@ -118,7 +118,7 @@ async def test_it_leads_with_the_swarm_and_draws_it(
         browser.open(url, width=width, scheme=scheme)
         browser.wait_for("document.querySelector('#chart polyline') !== null")
         assert browser.evaluate("document.querySelector('h1').innerText") == "Learning at 84.2 %"  # locally 93.8 %
-        assert f"{19 * size} held-out rows of {size} members" in browser.evaluate(TEXT)
+        assert f"{19 * size} held-out samples of {size} members" in browser.evaluate(TEXT)
         assert (count(".mark"), count(".link"), count("rect.mark"), count(".relayed")) == (size, num_links, 1, 1)
         assert count(".exchange") == count(".near") - 1  # one neighbour has been silent for a minute
         assert own_share in browser.evaluate("document.querySelector('#graph .here title').textContent")

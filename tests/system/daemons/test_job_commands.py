@@ -151,5 +151,5 @@ def test_tables_use_a_site_s_spellings_and_its_privacy_budget(devices):
         output_of(devices, "export", f"south/jobs/{name}", "-o", name)
     longer = row_of(devices, "longer", "south")
     assert longer["score"] > 0.7
-    assert f"on {longer['version']['rows']} rows" in output_of(devices, "job", "list", "south")
+    assert f"on {longer['version']['rows']} samples" in output_of(devices, "job", "list", "south")
     assert row_of(devices, "noisy", "west")["version"]["members"] == 3

@@ -169,7 +169,7 @@ def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     devices.until(lambda: devices.status("north").version.state == "ready")
     typed(devices, [*export[:-1], "model.pt"], *stops)
     rows = r"state training .*round \d+ .*accuracy [\d.]+ % on this device's held-out data"
-    weights = r"in the model this device \d+ %, south@\S+ \d+ %; sites count by their rows"
+    weights = r"in the model this device \d+ %, south@\S+ \d+ %; sites count by their samples"
     assert all(re.search(pattern, " ".join(output.split())) for pattern in (rows, weights)), output
     first_step, resumed_step = (int(step) for _, step in re.findall(STARTS, devices.log("south")))
     assert first_step == 0 < resumed_step

@@ -45,7 +45,7 @@ def test_a_site_with_one_class_always_answers_it():
     alone = LocalBaselines(table(30, 1, lambda x, _: np.full(len(x), 2)), test, 3, 3)
     assert (alone.metric, alone.value) == ("accuracy", 0.33)
     assert "no clear difference" in alone.gain(np.eye(3)[np.zeros(100, dtype=int)], "").basis
-    assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's rows.")
+    assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's samples.")
 
 
 @pytest.mark.quick_cases(1)
