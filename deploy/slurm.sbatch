@@ -1,5 +1,5 @@
 #!/bin/bash
-# Trains one site of a swarm, and ends when the members have the version. See docs/training/slurm.md.
+# Trains one site of a swarm, and ends when the members have the version. See docs/training/operations.md#slurm.
 #
 #   sbatch --ntasks-per-node=2 --gpus-per-node=2 slurm.sbatch DIR python train.py
 #   sbatch slurm.sbatch DIR                       # a task, such as a table

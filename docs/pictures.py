@@ -2,7 +2,7 @@
 
 demo      a recording of `make demo`, sped up
 page      a screenshot of `murmuration open`, while the four hospitals of the quick start train on loopback
-routers   three pairs from the measured table in docs/reference/connections.md
+routers   three pairs from the measured table in benchmarks/README.md
 blackout  the scenario in docs/research/simulation.md, with fewer peers and more rounds
 """
 
@@ -141,16 +141,18 @@ def routers(_folder: Path) -> None:
     }
     for figure, colours in figures("routers", 8, 4.6):
         for axes, (title, pair) in zip(figure.subplots(len(cases)), cases.items(), strict=True):
-            row = re.search(
-                rf"^\| {' : '.join(pair)} \| (\w+) \| .*? \| (.*?) \|",
-                text_of("docs/reference/connections.md"),
-                re.MULTILINE,
-            )
             axes.set_title(title, loc="left", fontweight="bold", fontsize=10)
-            _two_sites(axes, colours, pair, is_relayed=row[1] == "relay", first_model=row[2])
+            _two_sites(axes, colours, pair, is_relayed=_measured_path(*pair) == "relay")
 
 
-def _two_sites(axes: Axes, colours: Colours, pair: tuple[str, str], *, is_relayed: bool, first_model: str) -> None:
+def _measured_path(one: str, other: str) -> str:
+    """Return the cell of two kinds of NAT in the measured table."""
+    table = re.search(r"^\| \| public \|.*?\n\n", text_of("benchmarks/README.md"), re.MULTILINE | re.DOTALL)[0]
+    head, *rows = ([cell.strip(" *") for cell in line.split("|")[1:]] for line in table.strip().splitlines())
+    return next(row[head.index(other)] for row in rows if row[0] == one)
+
+
+def _two_sites(axes: Axes, colours: Colours, pair: tuple[str, str], *, is_relayed: bool) -> None:
     def box(x: float, y: float, text: str, colour: str) -> None:
         frame = {"boxstyle": "round,pad=0.45", "facecolor": colours.paper, "edgecolor": colour}
         axes.text(x, y, text, ha="center", va="center", bbox=frame)
@@ -167,7 +169,7 @@ def _two_sites(axes: Axes, colours: Colours, pair: tuple[str, str], *, is_relaye
         box(site, 0, name, colours.main)
         box(router, 0, "open port" if kind == "public" else f"{kind}\nrouter", colours.warning)
     path = "relayed" if is_relayed else "punched hole" if is_punched else "direct"
-    axes.text(5, -0.4, f"{path}; first model after {first_model}", ha="center", va="center", color=colours.main)
+    axes.text(5, -0.4, path, ha="center", va="center", color=colours.main)
 
 
 def blackout(folder: Path) -> None:

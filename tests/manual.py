@@ -16,7 +16,7 @@ USER_PAGES = (
     "docs/training/security.md",
     "docs/training/data-protection.md",
     "docs/training/containers.md",
-    "docs/start/questions.md",
+    "docs/start/how-it-works.md",
     "docs/research/simulation.md",
 )
 

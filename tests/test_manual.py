@@ -1,6 +1,5 @@
 """What the README and the pages under docs/ show is what works."""
 
-import ast
 import re
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -12,6 +11,7 @@ import msgspec
 import pytest
 import torch
 
+from docs.tools import reference, scenarios
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario
 from netsim.scenario.scenario_file import Scenario
@@ -28,17 +28,20 @@ from peer.planning.fitting import PATIENCE
 from peer.release import VERSION
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
+from tests.conformance.mixer_checks import checks_for
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
 from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
-GENERATED = ("components.md", "results.md", "scenario.md", "settings.md", "metrics.md")
-NOT_FOR_USERS = ("architecture.md", "replication.md", "benchmarks.md", "experiments.md", "files.md")
+GENERATED = [ROOT / "docs" / "reference" / name for name in (*reference.PAGES, *scenarios.PAGES)]
+NOT_FOR_USERS = ("architecture.md", "files.md")
 DOCS = [ROOT / "docs" / "architecture.md", *sorted((ROOT / "docs").glob("*/*.md"))]
 DETAILS = tuple(
     name
     for page in DOCS
-    if page.name not in (*GENERATED, *NOT_FOR_USERS) and (name := str(page.relative_to(ROOT))) not in USER_PAGES
+    if page not in GENERATED
+    and page.name not in NOT_FOR_USERS
+    and (name := str(page.relative_to(ROOT))) not in USER_PAGES
 )
 RELEASED_LINKS = (
     "../README.md#quick-start",
@@ -52,6 +55,7 @@ OTHER_PROGRAMS_OPTIONS = {"--user", "--profile"}  # of journalctl and docker com
 PAGES = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "benchmarks" / "README.md",
     *DOCS,
 ]
 
@@ -85,15 +89,25 @@ def test_the_team_s_file_learns(tmp_path: Path) -> None:
     assert trainer.train(0).accuracy > 0.85
 
 
-def test_the_loop_of_the_readme_is_that_of_its_example() -> None:
-    (loop,) = blocks("README.md", "python")
-    example = ast.parse(text_of("examples/jobs/train.py"))
-    assert ast.unparse(ast.parse(loop)) == ast.unparse(example.body[-1])
+def test_the_rule_of_the_readme_passes_the_checks_of_all_rules() -> None:
+    (code,) = blocks("README.md", "python")
+    names = {}
+    exec(code, names)
+    rule = names["Closer"](names["Closer"].Config())
+    for check in checks_for(rule):
+        check(rule)
 
 
-def test_only_the_page_on_upgrades_names_editions() -> None:
-    pages = [page for page in (*USER_PAGES, *DETAILS) if not page.endswith("upgrades.md")]
-    assert [page for page in pages if re.search(r"[Ee]dition \d", text_of(page))] == []
+def test_the_manual_is_short_enough_to_read() -> None:
+    words = {page: len(page.read_text(encoding="utf-8").split()) for page in DOCS if page not in GENERATED}
+    assert len(words) <= 30
+    assert sum(words.values()) <= 35_000
+    assert words[ROOT / "docs" / "architecture.md"] <= 3000
+    assert len(text_of("README.md").split()) <= 900
+
+
+def test_no_page_for_users_names_an_edition() -> None:
+    assert [page for page in (*USER_PAGES, *DETAILS) if re.search(r"[Ee]dition \d", text_of(page))] == []
 
 
 def test_the_scenario_can_be_run(tmp_path: Path) -> None:
@@ -236,19 +250,16 @@ def test_the_table_of_changeable_settings_is_complete() -> None:
 
 def test_ports_and_figures_are_those_of_the_code() -> None:
     peer, swarm = PeerFile(), example_swarm()
-    pairs = re.search(r"(\d+) pairs, .*\n- Direct path in (\d+) ", text_of("docs/reference/connections.md"))
     for page, words in [
         ("docs/training/network.md", f"port from {PORTS[0]} to {PORTS[-1]}"),
-        ("docs/training/network.md", f"form {pairs[1]} pairs"),
-        ("docs/training/network.md", f"{pairs[2]} did so directly"),
         ("docs/training/operations.md", f"After {PATIENCE} rounds without"),
         ("docs/training/operations.md", f"to {swarm.rounds.rest_max_s / 60:g} minutes at most"),
         ("docs/training/operations.md", f"{peer.data.reload_after_s:g} seconds after the last change"),
         ("docs/training/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
         ("docs/training/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
-        ("docs/start/questions.md", f"at most {swarm.limits.max_members:,}"),
-        ("docs/concepts/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
-        ("docs/concepts/versions.md", f"{swarm.rounds.version_patience} by default"),
+        ("docs/start/how-it-works.md", f"at most {swarm.limits.max_members:,}"),
+        ("docs/training/models.md", f"at least {100 * KEPT_SHARE:.0f} % as many samples"),
+        ("docs/training/models.md", f"{swarm.rounds.version_patience} by default"),
         ("docs/concepts/averaging.md", f"Up to {Hops.Config().complete_up_to} members send"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),
         ("CITATION.cff", f"\nversion: {VERSION}\n"),

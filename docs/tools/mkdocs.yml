@@ -47,78 +47,47 @@ plugins:
             line_length: 80
 
 nav:
-  - Getting started:
+  - Start:
       - index.md
       - start/installation.md
       - start/how-it-works.md
       - start/tutorial-network.md
-      - start/demo.md
-      - start/questions.md
       - changelog.md
-  - Guides:
+  - Study:
+      - guides/study.md
+      - research/simulation.md
+      - research/tutorial-rule.md
+      - research/tutorial-algorithm.md
+      - training/containers.md
+  - Methods:
+      - research/methods.md
+      - concepts/averaging.md
+      - research/results.md
+      - benchmarks.md
+  - Train:
       - guides/script.md
+      - training/scripts.md
       - guides/rehearsal.md
       - guides/jobs.md
       - guides/table.md
-      - guides/study.md
-  - Concepts:
-      - concepts/averaging.md
-      - concepts/compression.md
-      - concepts/pieces.md
-      - concepts/pace.md
-      - concepts/script-rounds.md
-      - concepts/script-waits.md
-      - concepts/script-position.md
-      - concepts/script-faults.md
-      - concepts/quality.md
-      - concepts/versions.md
-      - concepts/simulator.md
-  - Training on real devices:
-      - Your model:
-          - training/tasks.md
-          - training/scripts.md
-          - training/metrics.md
-          - training/pooled-values.md
-          - training/private-scripts.md
-          - training/runs.md
-          - training/jobs.md
-          - training/python-files.md
-          - training/tables.md
-          - training/pretrained.md
-          - training/flower.md
-          - training/python.md
-          - training/gpus.md
-          - training/exports.md
-          - training/provenance.md
-          - training/new-data.md
-      - The devices:
-          - training/swarms.md
-          - training/operations.md
-          - training/slow.md
-          - training/network.md
-          - training/containers.md
-          - training/slurm.md
-          - training/security.md
-          - training/data-protection.md
-          - training/upgrades.md
-  - Research:
-      - research/methods.md
-      - research/simulation.md
-      - research/experiments.md
-      - research/benchmarks.md
-      - research/tutorial-rule.md
-      - research/tutorial-algorithm.md
+      - training/tasks.md
+      - training/models.md
+      - training/python.md
+      - training/gpus.md
+  - Operate:
+      - training/swarms.md
+      - training/operations.md
+      - training/network.md
+      - training/security.md
+      - training/data-protection.md
   - Reference:
       - commands.md
       - api.md
       - reference/settings.md
-      - reference/script-rules.md
       - reference/scenario.md
       - reference/results.md
       - reference/metrics.md
       - reference/files.md
-      - reference/connections.md
   - Contributing:
       - contributing.md
       - architecture.md
-      - contributing/replication.md

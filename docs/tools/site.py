@@ -17,7 +17,12 @@ from murmuration import options
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-PLACES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md", "CONTRIBUTING.md": "contributing.md"}
+PLACES = {
+    "README.md": "index.md",
+    "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "contributing.md",
+    "benchmarks/README.md": "benchmarks.md",
+}
 LINK = re.compile(r'(\]\(| src="| srcset=")(?!https?:)([^)"\s#]+)')
 LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml", ".cff": "yaml"}
 STYLE = ".md-grid { max-width: 80rem }"  # formulas and commands have up to 120 columns

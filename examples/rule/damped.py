@@ -1,4 +1,4 @@
-"""A mixing rule of one's own that declares its traits, so that a swarm keeps weights by rows and momentum."""
+"""A mixing rule of one's own that declares its traits, so that a swarm keeps weights by samples and momentum."""
 
 from typing import Annotated
 

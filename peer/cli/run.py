@@ -364,8 +364,8 @@ def pause(how_long: str, folder: Path) -> None:
     """Pause training on the device in DIR (default: here) for TIME.
 
     TIME is a duration such as 2h, 30min or 1d, or a time of day such as 22:00. Without it, the pause lasts until
-    `murmuration resume`. The model is saved, and other devices do not wait for this one. The device still relays and
-    keeps the shared keys up to date.
+    `murmuration resume`. The model is saved. The other devices train on, but training scripts first wait for this
+    site. The device still relays and keeps the shared keys up to date.
     """
     if how_long and _until(how_long) is None and Path(how_long).is_dir() and folder == Path():
         how_long, folder = "", Path(how_long)  # `murmuration pause DIR`

@@ -243,7 +243,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
 
 
 class WhenSettings(Section, frozen=True, kw_only=True):
-    """When this device trains. It pauses unless all conditions are met, and other devices do not wait for it."""
+    """When this device trains. It pauses unless all conditions are met. Only training scripts then wait for it."""
 
     power: Annotated[
         Literal["any", "mains"],

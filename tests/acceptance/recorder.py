@@ -56,7 +56,7 @@ class Figures:
     ) -> None:
         """Record a figure; the test fails at its end if any lies outside of low..high.
 
-        `not_reproduced` is the cause of a known miss, which docs/research/experiments.md lists. The test then fails
+        `not_reproduced` is the cause of a known miss, which benchmarks/README.md lists. The test then fails
         if the figure is inside the range, so that the list stays true.
         """
         assert (low, high) != (0, 1), f"{claim}: every share is between 0 and 1; leave the range out"

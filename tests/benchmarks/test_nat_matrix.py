@@ -1,16 +1,10 @@
 """The matrix of NAT kinds: its tables and its part of the page."""
 
-import re
-from pathlib import Path
-
 import pytest
 
 from benchmarks.nat_matrix import COMMAND, Circumstances, PairResult, failures, page_part, summary
 from benchmarks.page_parts import markers
-from netsim.namespaces.plan import names
-from peer.config.declarations import Setting, declared_settings
-from peer.config.peer_file import PeerFile
-from peer.config.swarm_file import SwarmFile
+from tests.manual import text_of
 
 ABOUT = Circumstances(command="matrix", date="2026-01-01", machine="2 cores")
 
@@ -77,23 +71,5 @@ def test_summary_takes_medians_and_counts_only_what_can_be_direct() -> None:
     assert "median 3.00 s, worst 5.00 s (2 runs)" in said
 
 
-PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "connections.md").read_text()
-
-
-def test_settings_that_are_named_exist() -> None:
-    files = [*declared_settings(PeerFile).items(), *declared_settings(SwarmFile).items()]
-    tables: dict[str, dict[str, Setting]] = {}
-    for name, table in files:
-        if table.section is not None:
-            tables.setdefault(name, {}).update(declared_settings(table.section))
-    named = re.findall(r"`([a-z]+)\.(?!toml`)([a-z_]+)`", PAGE)
-    assert len(named) > 5
-    assert not [f"{table}.{key}" for table, key in named if key not in tables.get(table, {})]
-
-
-def test_plans_that_are_named_exist() -> None:
-    assert set(re.findall(r"namespaces run ([a-z-]+)`", PAGE)) <= set(names())
-
-
 def test_table_has_its_place() -> None:
-    assert [PAGE.count(marker) for marker in markers(COMMAND)] == [1, 1]
+    assert [text_of("benchmarks/README.md").count(marker) for marker in markers(COMMAND)] == [1, 1]

@@ -40,7 +40,7 @@ FROM_DATA = (
 
 OWN_CODE = "data() must return each record as one sample, and must not use other records for it, such as their mean"
 READ_THE_SCRIPT = (
-    "Read the script, because no check can find all of its leaks; docs/training/private-scripts.md lists them."
+    "Read the script, because no check can find all of its leaks; docs/training/data-protection.md lists them."
 )
 
 

@@ -93,7 +93,7 @@ LATE_QUANTIZERS = Topic(
 FAILED_METRICS = Topic(
     "metrics",
     "The log has the traceback, and the next start tries again. A changed script trains again, unless it only "
-    "measures; see docs/training/metrics.md.",
+    "measures; see docs/training/scripts.md#metrics-and-tests.",
 )
 UNPUBLISHED_METRICS = Topic("further metrics", "Return only numbers, at most 24, and give them short names.")
 SPENT_BUDGET = Topic(

@@ -37,6 +37,7 @@ from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import scenario_hash, with_settings
 from peer.errors import ConfigError
 from tests.benchmarks.findings.made_up import row, run
+from tests.manual import text_of
 
 DOCS = Path(__file__).parents[3] / "docs"
 PATH = "/somewhere/on/this/machine"
@@ -231,16 +232,14 @@ def test_options_of_the_command_on_the_page_exist() -> None:
 
 @pytest.mark.parametrize("experiment", ALL, ids=lambda experiment: experiment.name)
 def test_the_manual_names_each_experiment(experiment: Experiment) -> None:
-    assert f"`{experiment.name}`" in (DOCS / "research" / "experiments.md").read_text(encoding="utf-8")
+    assert f"`{experiment.name}`" in text_of("benchmarks/README.md")
 
 
 def test_each_plot_of_the_manual_is_made_by_an_experiment() -> None:
     drawn = {experiment.name for experiment in ALL if experiment.picture is not None}
     for picture in (DOCS / IMAGES).iterdir():
         assert picture.stem in drawn
-        assert f"](../{(IMAGES / picture.name).as_posix()})" in (DOCS / "research" / "experiments.md").read_text(
-            encoding="utf-8"
-        )
+        assert f"](../docs/{(IMAGES / picture.name).as_posix()})" in text_of("benchmarks/README.md")
         assert picture.stat().st_size < 100_000
 
 

@@ -9,7 +9,7 @@ from tests.manual import ROOT, text_of
 
 
 def test_name_in_the_readme_gives_the_recipe_of_its_option(says: Says) -> None:
-    rows = re.findall(r"^\| \[(.+?)\].*? 20\d\d \| `(\w.+?)` \|", text_of("README.md"), re.MULTILINE)
+    rows = re.findall(r"^- \*\*(.+?)\*\* \(`(.+?)`\)", text_of("README.md"), re.MULTILINE)
     assert len(rows) == 5
     data = str(ROOT / "examples/heart/zurich.csv")
     for name, option in rows:

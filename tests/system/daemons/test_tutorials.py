@@ -7,6 +7,7 @@ import runpy
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -18,34 +19,27 @@ from netsim.results.run_folder import read_run
 from peer.config.reading import read_peer_file
 from peer.control.calls import CHECKPOINT
 from tests.manual import ROOT, blocks, lines_of, text_of
-from tests.processes.devices import LISTEN, TICKET
+from tests.processes.devices import COMMAND, LISTEN, TICKET
 from tests.system.containers.conftest import docker  # noqa: F401  a fixture
+from tests.system.namespaces.conftest import skip_without_lab
 from tests.third_party.test_package import installed_in
 
 pytestmark = pytest.mark.processes
 
 STARTS = r"process (\d+) starts at step (\d+)"
-STORM = """
-name = "storm"
-paired = true
-peers.count = 6
-data = { how = "dirichlet", alpha = 0.3 }
-topology = { family = { name = "star" }, upkeep = "repair" }
-links.latency_s = { name = "constant", value = 0.02 }
-method.local_steps = 10
-rounds = { total = 30, deadline_s = 2.0 }
-world.detection_s = 3.0
-
-[[timeline]]
-at_round = 4
-event = { name = "crash", who = { name = "hubs", count = 1 } }
-"""
 
 
 def save_files(page, folder):
     for name, content in re.findall(r"Save this as `(\S+)`:\n\n```\w+\n(.*?)```", text_of(page), re.DOTALL):
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(content)
+
+
+def install(package, monkeypatch):
+    packages = package.with_name("packages")
+    packages.mkdir()
+    monkeypatch.syspath_prepend(installed_in(packages, package))
+    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
 
 
 def commands_of(page):
@@ -76,14 +70,15 @@ def assert_shown(page, output):
     assert sweep_figures(output) == pytest.approx(sweep_figures(shown), abs=0.9)  # machines round differently
 
 
+def accuracies(text, variants):
+    rows = re.findall(rf"^({variants}) +([\d.]+) %", text, re.MULTILINE)
+    assert rows
+    return {name: float(accuracy) for name, accuracy in rows}
+
+
 def last_row(devices, world):
     (folder,) = (devices.folder / "runs").glob(f"*-{world}")
     return read_run(folder).totals[-1]
-
-
-def project_commands():
-    lines = "".join(blocks("README.md", "shell")).splitlines()
-    return [words[1:] for line in lines if (words := shlex.split(line, comments=True))[0] == "murmuration"]
 
 
 @pytest.fixture
@@ -94,8 +89,8 @@ def project(devices, monkeypatch):
 
 
 @pytest.mark.usefixtures("project")
-def test_the_demo_of_the_readme_learns_all_digits_and_logs_no_fault(devices):
-    output = typed(devices, project_commands()[0])
+def test_the_demo_of_the_jobs_guide_learns_all_digits_and_logs_no_fault(devices):
+    output = typed(devices, commands_of("docs/guides/jobs.md")[0])
     assert float(re.search(r"Version 1 is ready: 3 members; accuracy ([\d.]+) %", output)[1]) > 85
     logs = [path.read_text() for path in devices.folder.glob("demo-output/peers/*/daemon.log")]
     assert len(logs) == 3
@@ -104,8 +99,9 @@ def test_the_demo_of_the_readme_learns_all_digits_and_logs_no_fault(devices):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("project")
-def test_the_jobs_of_the_readme_give_its_table(devices):
-    _demo, _rehearsal, new, invite, south, west, *commands = project_commands()
+def test_the_jobs_of_the_guide_give_its_table(devices):
+    page = "docs/guides/jobs.md"
+    _demo, new, invite, south, west, *commands = commands_of(page)
     devices.starts("north", *new, *LISTEN)
     devices.until(lambda: devices.status("north"))
     for join in (south, west):
@@ -117,8 +113,24 @@ def test_the_jobs_of_the_readme_give_its_table(devices):
             devices.until(lambda words=words: devices.does(*words, "-y").returncode == 0)
         else:
             output += typed(devices, words)
-    assert_shown("README.md", output)
+    assert_shown(page, output)
     assert (devices.folder / "model" / "README.md").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_the_rehearsals_of_the_guide_end_with_exports(devices):
+    skip_without_lab()
+    page = "docs/guides/rehearsal.md"
+    save_files(page, devices.folder)
+    disasters, own = (
+        subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=False) for words in commands_of(page)
+    )
+    assert (disasters.returncode, own.returncode) == (0, 0), disasters.stderr + own.stderr
+    variants = re.findall(r"^\| `(.+?)` \|", text_of(page), re.MULTILINE)
+    assert len(variants) == 7
+    assert [name for name in variants if f"\n{name} " not in disasters.stdout] == []
+    assert "early return" in own.stdout
 
 
 @pytest.mark.slow
@@ -146,6 +158,20 @@ def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
             outputs = model(readme["standardise"]("inputs", torch.tensor(site["x"][::10]).float()))
             scores.append(np.mean(site["y"][::10] == readme["decode"]("classes", outputs.argmax(-1))))
     assert f"2 members; accuracy {100 * np.mean(scores):.1f} %" in output, "the README repeats the version's score"
+
+
+@pytest.mark.slow
+def test_the_scheduler_of_the_guide_stops_both_sites_with_one_model(devices, monkeypatch):
+    page = "docs/guides/script.md"
+    save_files(page, devices.folder)
+    monkeypatch.chdir(devices.folder)
+    runpy.run_path("make_data.py")
+    (loop,) = (block for block in blocks(page, "python") if "ReduceLROnPlateau" in block)
+    before, old_loop, after = re.split(r"(?s)(with murmuration\.join.*\n\n)", Path("train.py").read_text())
+    step = re.search(r"(?s)loss = .*swarm\.step\(loss\)", old_loop)[0]
+    Path("train.py").write_text(f"{before}{loop.replace('...', step)}assert epoch < 49\n{after}")
+    typed(devices, [sys.executable if word == "python" else word for word in commands_of(page)[0]])
+    torch.testing.assert_close(torch.load("north.pt"), torch.load("south.pt"))
 
 
 @pytest.mark.slow
@@ -186,16 +212,28 @@ def test_the_study_of_the_guide_gives_its_table_and_figures(devices, monkeypatch
     save_files(page, devices.folder)
     monkeypatch.chdir(devices.folder)
     runpy.run_path("make_files.py")
-    output = typed(devices, *commands_of(page))
-
-    def accuracies(text):
-        rows = re.findall(r"^(default|gossip|MoDeST|alone|one place) +([\d.]+) %", text, re.MULTILINE)
-        return {name: float(accuracy) for name, accuracy in rows}
-
-    assert accuracies(output) == pytest.approx(accuracies(*blocks(page, "text")), abs=0.9)
+    output = typed(devices, *(words for words in commands_of(page) if "compose" not in words))
+    variants = "default|gossip|MoDeST|alone|one place"
+    assert accuracies(output, variants) == pytest.approx(accuracies(text_of(page), variants), abs=0.9)
     figures = {path.name for path in (devices.folder / "figures").iterdir()}
     assert {"accuracy-time.pdf", "final-peers.svg", "results.tex", "tests.csv"} <= figures
     assert last_row(devices, "processes").num_alive == 6
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("docker")
+def test_the_study_of_the_guide_runs_with_the_tutorial_s_rule_under_compose(devices, monkeypatch):
+    page = "docs/guides/study.md"
+    save_files(page, devices.folder)
+    save_files("docs/research/tutorial-rule.md", devices.folder)
+    install(devices.folder / "near", monkeypatch)
+    monkeypatch.chdir(devices.folder)
+    runpy.run_path("make_files.py")
+    scenario, variant = blocks(page, "toml")
+    Path("outage.toml").write_text(scenario + variant)
+    (words,) = (words for words in commands_of(page) if "compose" in words)
+    typed(devices, [*(word.replace("=default", "=mine") for word in words), "--set", "twins=false"])
+    assert last_row(devices, "compose").accuracy_mean > 0.75
 
 
 @pytest.mark.slow
@@ -203,10 +241,7 @@ def test_the_study_of_the_guide_gives_its_table_and_figures(devices, monkeypatch
 def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, monkeypatch):
     page = "docs/research/tutorial-rule.md"
     save_files(page, devices.folder)
-    packages = devices.folder / "packages"
-    packages.mkdir()
-    monkeypatch.syspath_prepend(installed_in(packages, devices.folder / "near"))
-    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+    install(devices.folder / "near", monkeypatch)
     assert_shown(page, typed(devices, *commands_of(page)))
     assert last_row(devices, "processes").accuracy_mean > 0.85
 
@@ -216,15 +251,26 @@ def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, 
 def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devices, monkeypatch):
     page = "docs/research/tutorial-algorithm.md"
     save_files(page, devices.folder)
-    packages = devices.folder / "packages"
-    packages.mkdir()
-    monkeypatch.syspath_prepend(installed_in(packages, devices.folder / "kgt"))
-    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+    install(devices.folder / "kgt", monkeypatch)
     assert_shown(page, typed(devices, *commands_of(page)))
     rows = list(csv.DictReader((devices.folder / "figures" / "tests.csv").read_text().splitlines()))
     pairs = {(row["name"], row["less"]) for row in rows if float(row["difference"]) > 0.05}
     assert pairs == {("K-GT, calm", "gossip, calm"), ("K-GT, crash", "gossip, crash")}
     assert last_row(devices, "processes").accuracy_mean > 0.75
+
+
+def readme_commands():
+    (block,) = blocks("README.md", "shell")
+    return [shlex.split(line)[1:] for line in block.splitlines()]
+
+
+@pytest.mark.usefixtures("forked_commands")
+def test_the_storm_of_the_readme_gives_its_table(devices):
+    save_files("README.md", devices.folder)
+    output = typed(devices, readme_commands()[0])
+    assert accuracies(output, "repair|static") == pytest.approx(
+        accuracies(text_of("README.md"), "repair|static"), abs=0.9
+    )
 
 
 @pytest.mark.slow
@@ -233,8 +279,8 @@ def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devi
 def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
     if world == "compose":
         request.getfixturevalue("docker")
-    (devices.folder / "storm.toml").write_text(STORM)
-    typed(devices, ["emulate", "storm.toml", "--in", world])
+    save_files("README.md", devices.folder)
+    typed(devices, [world if word == "compose" else word for word in readme_commands()[1]])
     last = last_row(devices, world)
     assert last.num_alive == 5
     assert last.accuracy_mean > 0.8  # about 0.6 without repair

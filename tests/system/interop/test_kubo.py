@@ -1,7 +1,6 @@
 """Homes without a public address connect through kubo nodes, by the commands that users type.
 
-Skipped, with the reason, without root or kubo. `pytest -s -m "slow or not slow"` prints the figures in
-docs/reference/connections.md.
+Skipped, with the reason, without root or kubo. `pytest -s -m "slow or not slow"` prints its measurements.
 """
 # ruff: noqa: T201
 

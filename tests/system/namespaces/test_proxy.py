@@ -58,7 +58,7 @@ def found_behind_a_proxy(world: Hospitals) -> None:
 @pytest.mark.slow
 def test_two_sites_behind_two_proxies_train_through_one_relay() -> None:
     with hospitals(anna="drop", ben="reject") as world:
-        (location,) = blocks("docs/reference/connections.md", "nginx")
+        (location,) = blocks("docs/training/network.md", "nginx")
         world.start_nginx(location)
         world.variables["anna"] = {"HTTPS_PROXY": world.proxy_url("anna", "password", CREDENTIALS)}
         found_behind_a_proxy(world)

@@ -1,4 +1,4 @@
-"""The table of limits in docs/reference/connections.md names tests that exist, and every file of this folder."""
+"""The table of limits in this folder's README names tests that exist, and every file of this folder."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,7 @@ ATTACKS = Path(__file__).parents[1]
 
 def named_tests() -> list[list[str]]:
     """Return the names in the last cell of each row."""
-    text = (ROOT / "docs" / "reference" / "connections.md").read_text(encoding="utf-8")
+    text = Path(__file__).with_name("README.md").read_text(encoding="utf-8")
     limits = text.partition("\n## Limits\n")[2].partition("\n## ")[0]
     rows = [line for line in limits.splitlines() if line.startswith("| ")][1:]
     return [re.findall("`(.+?)`", row.split(" | ")[-1]) for row in rows]
