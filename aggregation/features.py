@@ -6,14 +6,21 @@
 import msgspec
 from msgspec.structs import astuple, replace
 
+TITLES = {"hops": "the all-reduce", "weights by rows": "weights by samples"}
+
 
 class Feature(msgspec.Struct, frozen=True):
     """One addition. It is true if it is in effect."""
 
-    name: str = ""  # as the user knows it
+    name: str = ""  # the provenance of versions stores it, so it must not change
     asked: float | bool = 0  # 0 or False: the settings do not ask for it
     why_off: str = ""
     is_expected: bool = False  # the reason deserves no warning
+
+    @property
+    def title(self) -> str:
+        """The words for the screen."""
+        return TITLES.get(self.name, self.name)
 
     @property
     def value(self) -> float:
@@ -55,7 +62,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
         by_reason: dict[str, list[str]] = {}
         for feature in self.asked():
             if feature.why_off and not feature.is_expected:
-                by_reason.setdefault(feature.why_off, []).append(feature.name)
+                by_reason.setdefault(feature.why_off, []).append(feature.title)
         return [f"{reason}, which turns off {', '.join(lost)}" for reason, lost in by_reason.items()]
 
     def without(self, *names: str, because: str, is_expected: bool = False) -> Features:

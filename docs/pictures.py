@@ -108,7 +108,7 @@ def page(folder: Path) -> None:
             starts(name)
         waits_for(r'"version": ?{"state": ?"ready"')
         waits_for(r'"gain": ?{')
-        for name in HOSPITALS:  # prints the README's figures
+        for name in HOSPITALS:
             does("evaluate", name, str(ROOT / "examples/heart/test.csv"))
         with running_browser(folder / "profile") as browser:
             for scheme in SCHEMES:

@@ -372,7 +372,7 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
 
 def _with_value(feature: Feature) -> str:
-    return feature.name if feature.asked is True else f"{feature.name} {feature.asked:g}"
+    return feature.title if feature.asked is True else f"{feature.title} {feature.asked:g}"
 
 
 def _feature_rows(features: Sequence[Feature]) -> list[tuple[str, str]]:
@@ -380,7 +380,7 @@ def _feature_rows(features: Sequence[Feature]) -> list[tuple[str, str]]:
     unused = [feature for feature in features if not feature and feature.why_off != SCRIPT_HAS_ENDED]
     return [
         ("in effect", ", ".join(_with_value(feature) for feature in features if feature not in unused)),
-        *(("not in effect", f"{feature.name}, because {feature.why_off}") for feature in unused),
+        *(("not in effect", f"{feature.title}, because {feature.why_off}") for feature in unused),
     ]
 
 

@@ -365,7 +365,7 @@ def test_features_are_shown_with_their_values_or_reasons() -> None:
     features = (Feature("hops", True), Feature("method.mean_rounds", 8), Feature("method.changes", True, "it is small"))
     text = shown(decode(msgspec.json.encode(a_status(features=features))))
     assert mentions(
-        text, "in effect … hops, method.mean_rounds 8 … not in effect … method.changes, because it is small"
+        text, "in effect … the all-reduce, method.mean_rounds 8 … not in effect … method.changes, because it is small"
     )
 
 

@@ -184,6 +184,6 @@ def test_a_fitted_method_gets_its_gossip_steps_back_on_the_users_graph(read):
     assert with_settings(in_hops, {"topology.family": "ring"}).method.gossip_steps == 4
     assert with_settings(in_hops, {"topology.family": "ring", "method.gossip_steps": 1}).method.gossip_steps == 1
     assert "graph ring, 4 gossip steps a round" in describe_variant(on_ring)
-    assert "hops" in describe_variant(in_hops)
+    assert "all-reduce" in describe_variant(in_hops)
     swarm = plan_swarm(SwarmRequest(task="digits-mlp", method="dfedsam-mgs"), tries=False).swarm
     assert with_own_settings(swarm, {"topology": {"name": "ring"}}).method.gossip_steps == 4

@@ -27,10 +27,10 @@ def test_sites_count_by_their_rows_under_a_plug_in(devices, monkeypatch):
     devices.starts("b", "join", ticket, "b", "--data", small, "--trust", trust, "-y", *LISTEN)
     devices.until(lambda: (status := devices.status("b")) and status.round > 3 and len(status.weights) == 2)
     assert devices.status("b").weights[0].got == pytest.approx(LARGE / (LARGE + SMALL), abs=0.03)
-    assert mentions(devices.does("status", "b").stdout, "'damped' … turns off hops")
+    assert mentions(devices.does("status", "b").stdout, "'damped' … turns off the all-reduce")
     assert "libtorch" not in Path(f"/proc/{devices.processes['b'].pid}/maps").read_text()
 
-    assert "weights by rows" in devices.does("swarm", "set", "method.mixer", "median", "a").stderr
+    assert "weights by samples" in devices.does("swarm", "set", "method.mixer", "median", "a").stderr
     again = devices.does("swarm", "set", "method.mixer", "damped", "a")
     assert "mixer/damped/weighted" in again.stdout
-    assert "weights by rows" not in again.stderr
+    assert "weights by samples" not in again.stderr

@@ -197,7 +197,7 @@ def test_values_keep_their_types():
         (pooled_mean_std, "x", pd.DataFrame({"age": [1, np.inf]}), "age … infinite"),
         (pooled_mean_std, "x", pd.DataFrame({"town": ["Ulm"]}), "only numbers"),
         (pooled_mean_std, "x", pd.DataFrame({"day": pd.to_datetime(["2020-01-01", None])}), "only numbers"),
-        (pooled_mean_std, "x", 3, "no rows"),
+        (pooled_mean_std, "x", 3, "no samples"),
         (pooled_mean_std, "x", torch.zeros(1).expand(10**6, 10**6), "limit is 16 MB"),
         (pooled_mean_std, "x", iter([]), "no batches"),
         (pooled_mean_std, "x", iter([(torch.ones(2), torch.ones(2))]), "no tuple … labels"),
