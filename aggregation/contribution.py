@@ -3,6 +3,8 @@
 A node scores the models that it receives with its local data and model. `Ledger` turns these scores into smoothed
 standings, which may set mixing weights or guide the choice of neighbours. Standings from other members are only advice
 (`median_reputations`), because a peer that lies about models also lies about scores. `agreement` finds swapped labels.
+
+`method.contribution` and the weights `contribution` turn off the all-reduce.
 """
 
 import math

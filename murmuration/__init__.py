@@ -121,6 +121,7 @@ def join(
     `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is
     read from the model's input in the first step. After each round, the neighbours' models are mixed into `model`, in
     place. Adam also gets the swarm's shared second moments.
+    If the loop or a custom sampler drops the last batch, pass only the `samples` that an epoch uses.
 
     Between two mixes, `model` drifts towards the local data. Validate and save the swarm's model instead:
 
@@ -172,6 +173,9 @@ def join(
     calls `join` after `torch.distributed.init_process_group`. It passes its model, wrapped in `DistributedDataParallel`
     or sharded by `fully_shard`, and the total number of samples of all processes. With several machines, only
     the one with `--node-rank 0` uses `murmuration run`.
+
+    Behind a launcher such as torchrun, use `with` or a callback. Otherwise a sharded model loses its last, unfinished
+    round. The launcher must return the script's exit code.
 
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """

@@ -1,6 +1,9 @@
 """Callbacks that join a swarm from the training loops of transformers and Lightning.
 
 Each class here is combined with the library's base class when it is needed, so this module imports neither library.
+
+A checkpoint that `swarm_score` chooses is one round newer than the scored model. A site that returns after an outage
+does not get the other sites' counter for early stopping.
 """
 
 import math

@@ -1,4 +1,12 @@
-"""Watch real daemons on this machine learn together: on digits, your data or your script."""
+"""Watch real daemons on this machine learn together: on digits, your data or your script.
+
+The next demo empties `--out`. With a script, `results.json` has the `version`, the path of the `export`, and the
+`folder` and `notices` of each of the `sites`.
+
+To end soon, a demo with `--data` trains on at most 200,000 rows, 5,000 texts or 1,000 images. It measures on at most
+1,000 samples. A slow machine stops early, after 1.2 s for each planned round, but not within the first minute.
+Without `--by`, most samples are divided by label, so real sites with more similar data gain less.
+"""
 
 import shutil
 from collections.abc import Iterable, Mapping

@@ -6,6 +6,9 @@ each site directly: every few seconds while it trains, and once after its end. A
 A site that trains with others sends its round, epoch, remaining time, loss and score. A site in a solo run sends no
 loss and no score. A script with differential privacy sends only its round and epoch. With other noise or a secret
 merge, a site sends only its round.
+
+A device follows at most 32 sites of a job, and a curve has at most 500 points. The remaining time excludes the merge,
+`test` and the code after the loop. A task has such an estimate only with `rounds.total`.
 """
 
 import contextlib

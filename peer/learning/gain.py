@@ -6,6 +6,9 @@ compared with the last model that a device trained before it first mixed:
     that device   keeps the model, and publishes its CID
     each member   downloads it, measures it on its held-out rows, and publishes the sum (`SoloBaselines`)
     that device   adds up these sums, and the same members' sums for the mixed model (`HeldOutMetric`)
+
+That comparison needs the protocol `rounds`, a validation set, and whole models of up to 100 MB in full or half
+precision. It is off with `[privacy]`, a secret merge, overlap, personal layers or a script.
 """
 
 import math

@@ -3,6 +3,10 @@
     files change ─▶ no change for `data.reload_after_s` ─▶ no writer ─▶ Reload ─▶ rounds at the normal rate
 
 The trainer keeps its old samples until it has read the new ones. So training continues if the new files are unusable.
+
+A file that is open for writing delays the reload by up to an hour, and a trainer's start by up to five minutes. That
+check needs Linux, and files of the daemon's user. Streams and images are read during training, so their files must be
+replaced by renaming. Above 64 GiB, the content is not compared, so each written file counts as new data.
 """
 
 import time

@@ -3,6 +3,9 @@
 end    answers without local steps after the last line, if the daemon has not yet released the process
 exit   does so for a while if no `script_runner` has reported that line; the daemon then judges the exit code
 stop   saves and unwinds a script that waits between two steps, once the daemon has lost its patience
+
+In an exit handler, `evaluate` cannot use a thread pool, because Python has closed all pools by then.
+A script without `with` must close its compressed files itself, because its open files are only flushed at its end.
 """
 
 import socket

@@ -111,7 +111,11 @@ class ScriptSession:
         """The mean of all sites' `evaluate` for the global model of the round before. Without a daemon, the local one.
 
         It is equal at all sites that share one mean, and changes once a round. It omits scores that are not finite, and
-        is NaN if none is left. Only the first read waits for the other sites. Raises `TrainerError`.
+        is NaN if none is left. Only the first read waits for the other sites.
+        Each part of a partition has another score, so a plain loop may stop early there.
+
+        Rank 0 must read it wherever another rank does. Raises `TrainerError` without `evaluate`, with noise, with a
+        secret merge, and under other protocols than `rounds`.
         """
         score = self._read_score()
         self._state.plateaus.note_read(score)

@@ -12,6 +12,7 @@ parts of the optimizer's state: master weights (`peer.script.master_weights`) an
 With pieces, most requests need neither the script's model nor its optimizer. `begin` starts those in a second thread,
 `count` returns True when the answer is ready, and `do` returns it. The thread also writes the snapshot of `Train`.
 So the caller repeats `begin` after the steps of a request that `has_second_part`.
+A script whose default dtype is not float32 still stops for each mix, because all threads share that setting of torch.
 """
 
 import time

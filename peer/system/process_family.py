@@ -8,6 +8,9 @@ So no stored pid is needed, and a reused pid is never hit.
     the guard is killed too       `end_families`, before the next start in that folder
 
 A process escapes only if it has neither the mark nor a living ancestor with the mark.
+So `env -u MURMURATION_OWNER PROGRAM &` outlasts a script, but only if that script ends by itself.
+Processes on other machines are not found.
+
 The guard runs this file by its path, so the file imports nothing of Murmuration.
 """
 

@@ -6,6 +6,9 @@
     it is idle, and too few members train    ─▶ wait for them ─▶ a failure
     it has the version, and its script ended ─▶ wait for the members that lack the version ─▶ the version decides
 
+A device waits up to 6 hours for the starting members, an hour for an online member, and 10 minutes for an offline one.
+With `rounds.site_wait_s` below 600, a script trains on without an absent site before that wait fails.
+
 A member's `RunState` outlasts its daemon. So the last site does not wait for those that have left with the version.
 """
 

@@ -1,6 +1,7 @@
 """Describes how a version was made, for its report and its export. Imports no torch.
 
 Both are handed on. So a command has no secrets here, and no folders of absolute paths.
+A killed daemon forgets up to ten minutes of its sent bytes, so that figure is then a lower bound.
 """
 
 import math

@@ -1,6 +1,6 @@
 """Compares the constant buffers that stay at each site, such as a scale that a script has fitted to its data.
 
-A buffer may hold records, so members see only a checksum of two bytes.
+A buffer may hold records, so members see only a checksum of two bytes. Sites compare at most 24 buffers.
 """
 
 import hashlib

@@ -1,4 +1,7 @@
-"""Decides which of its old models a device keeps."""
+"""Decides which of its old models a device keeps.
+
+It keeps up to 12 for `--cid`. It writes at most a megabyte a second on average, so a large model lacks early rounds.
+"""
 
 from collections.abc import Sequence
 

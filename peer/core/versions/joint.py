@@ -3,6 +3,8 @@
 The other sites prefer a model that has forgotten a lost site. So they keep all candidates as an `OpenChoice`. When that
 site reconnects, it evaluates them too, and the next version is the best one for all (`Survey.open_choice`). The earlier
 evaluations still count, because those scripts may have ended.
+
+A changed script, a new site, new settings, a rollback or `swarm finish` prevent this second choice.
 """
 
 import math

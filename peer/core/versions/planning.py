@@ -10,6 +10,8 @@ from their documents (`MemberPosts`), so a restarted member continues where it w
 
 The agreement does not depend on held-out rows. A member that must not use them reports "unmeasured", and signs
 evaluations without figures. The newest models then win.
+
+A member loses its vote after a ban, after `leave`, or when a majority has not seen it for an hour.
 """
 
 import math

@@ -5,6 +5,7 @@ pairs in any order. Series with few different values also match by chance. The s
 series measures that chance.
 
 The search needs equal values, so it misses windows that are scaled one by one.
+It reads at most the first 2,000 samples, and finds only overlaps of at least a quarter of a window.
 
 Shapes: N samples, L steps of a series.
 """

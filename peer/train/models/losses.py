@@ -1,5 +1,8 @@
 """Finds the buffers of a loss inside a model, such as class weights. They describe one site's data. Imports torch.
 
+A *loss* is a layer in an attribute such as `loss`, `loss_fn` or `criterion`. A layer without trained parameters also
+counts if its class has `Loss` or `Criterion` in its name.
+
 No other member gets these buffers. An export has the values of the exporting site, unless `persistent=False`.
 A script's buffers with `persistent=False`, its integer buffers and its masks also stay at the site. The common start
 replaces all other buffers, and mixes average them, even if the script has computed them from its site's data.
