@@ -113,7 +113,7 @@ def why_no_wait(settings: SharedSettings) -> str:
         "an attacker could stall a robust rule": Trait.TRUSTING not in rule_traits(settings.method),
         f"rounds.quorum is {rounds.quorum:g}": rounds.quorum < 1 and traits_of(protocol.name).mixes_in_rounds,
         f"protocol.success_fraction is {share:g}": share < 1,
-        "rounds.repeats is 0": not rounds.repeats,
+        "rounds.repeats is 0": not rounds.repeats and not settings.privacy.epsilon,  # a private script never repeats
     }
     return _first(reasons)
 

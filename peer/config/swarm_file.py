@@ -625,7 +625,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         setting(
             "The sites without which no round of a script ends. `all`: each site that has trained in this run. "
             "`enough`: start_members of them. `none`: the others keep training through an outage. There is no wait "
-            "among more than 16 sites, under a robust rule, with a quorum below 1, or with repeats = 0.",
+            "among more than 16 sites, under a robust rule, with a quorum below 1, or if you set repeats = 0.",
             since="0.12.0",
             change="at once",
         ),

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from sklearn.datasets import load_digits
 
 from peer.store.privacy_ledger import PrivacyLedger
 from tests.manual import ROOT
-from tests.processes.devices import LISTEN
+from tests.processes.devices import LISTEN, TICKET
 from tests.system.daemons.test_job_commands import output_of, row_of, start_sites
 from tests.wording import mentions
 
@@ -50,6 +51,28 @@ def test_unsafe_scripts_and_a_run_without_a_budget_make_no_version(devices):
     assert mentions(output_of(devices, "export", "north", "-o", "model"), "Spent ε:  … at north")
     assert "Spent ε" in (devices.folder / "model/README.md").read_text()
     assert json.loads((devices.folder / "model/murmuration.json").read_text())["version"] == 1
+
+
+def test_a_private_script_keeps_its_budget_while_it_waits_for_an_absent_site(devices):
+    (absent := devices.folder / "absent").touch()
+    script = ("--", sys.executable, "train.py")
+    new = ("swarm", "new", "north", "--epsilon", "3", "--start-members", "2", "--run", "-y", *LISTEN)
+    devices.starts("north", *new, *script, "north.txt", "steps")
+    join = ("join", devices.printed("north", TICKET), "south", "-y", *LISTEN)
+    devices.starts("south", *join, *script, "south.txt", "steps", "30")
+
+    def ledger():
+        return PrivacyLedger.read(devices.folder / "north/state")
+
+    devices.until(lambda: (devices.folder / "steps-1").exists() and (devices.folder / "steps-1").stat().st_size == 29)
+    devices.until(lambda: mentions(devices.does("status", "north").stdout, "waiting, for south"))
+    assert ledger().steps < ledger().plan.max_steps / 2
+    absent.unlink()
+    devices.until(lambda: devices.status("north").version.state == "ready")
+    assert devices.status("north").version.current.members == 2
+    assert ledger().steps == ledger().plan.max_steps
+    output_of(devices, "export", "north", "-o", "model.pt")
+    assert accuracy_of(devices.folder / "model.pt") > 0.6
 
 
 def test_two_jobs_with_kills_stay_within_a_sites_total(devices):

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -22,6 +23,8 @@ if "plain" not in habits:
 if "plateau" in habits:
     schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
 counter = Path(f"{counts}-{part}")
+while counter.exists() and Path("absent").exists():  # a test delays the return after a kill
+    time.sleep(0.1)
 with murmuration.join(model, samples=len(loader.dataset), keep=[optimizer]) as swarm:
     for _ in swarm.epochs(8):
         for inputs, targets in swarm.batches(loader):
