@@ -396,7 +396,7 @@ def common_options(command: Any) -> Any:
         click.option("--threads", default=1, show_default=True, type=click.IntRange(1, 256), help=threads),
         click.option("--dask", default="", metavar="ADDRESS", help="Run on a Dask cluster; `local` starts one here."),
         click.option("--shard", default="1/1", metavar="I/N", help="Do only part I of N: for array jobs."),
-        click.option("--report/--no-report", default=True, help="Write a report when all is done."),
+        click.option("--report/--no-report", default=True, help="Print tables and write a report at the end."),
         click.option("--open/--no-open", "opens", default=None, help="Open the report; the default on a desktop."),
     ]
     for option in reversed(options):

@@ -358,7 +358,10 @@ def _with_overlay(scenario: Scenario, own_graph: ComponentSpec | None) -> Scenar
             )
         return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, overlay=own_graph))
     if scenario.fitted:
-        warn_once('topology.family replaces the graph of each method; network = "physical" in the file keeps them')
+        warn_once(
+            "all methods gossip along the edges of topology.family; to let each method keep its own graph on top of"
+            ' it, write topology.network = "physical" in the file'
+        )
     return scenario
 
 

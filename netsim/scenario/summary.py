@@ -24,7 +24,8 @@ def _exchange(scenario: Scenario) -> str:
         return f"a sample of the members trains in each round{network}"
     if hops_of(scenario):
         return f"the exact mean of all models in each round, by all-reduce{network}"
-    graph = f"graph {_named(topology.method_graph)}{network}"
+    is_complete = scenario.peers.count <= topology.method_graph.params.get("complete_up_to", 0)
+    graph = f"graph {'complete' if is_complete else _named(topology.method_graph)}{network}"
     if topology.sampler != type(topology)().sampler:
         graph += f", partners chosen by {_named(topology.sampler)}"
     if traits.is_asynchronous:

@@ -276,7 +276,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     squares_every: Annotated[
         int,
         setting(
-            "Rounds between two exchanges of Adam's mean squared gradients, in a coarse form. They "
+            "Rounds between two exchanges of Adam's second moments, in a coarse form. They "
             "protect classes that few sites have. Only with the plain mean. A codec must be precise, such as half. "
             "0: never.",
             unit="rounds",

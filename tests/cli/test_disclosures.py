@@ -15,4 +15,4 @@ IMAGES = ComponentSpec("images", {"classes": ["a", "b"], "train": "all"})
 )
 def test_shared_squares_are_named(recipe, task, is_named, capsys):
     show_disclosures(draft_settings(recipe, task))
-    assert ("squared gradients" in capsys.readouterr().err) == is_named
+    assert ("second moments" in capsys.readouterr().err) == is_named

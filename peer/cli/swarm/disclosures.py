@@ -14,17 +14,17 @@ WITHOUT_SQUARES = Advice(
 
 
 def show_disclosures(swarm: SwarmFile) -> None:
-    """Name Adam's squares of a script or a pretrained model, and the metrics of a ClientApp."""
+    """Name Adam's second moments of a script or a pretrained model, and the metrics of a ClientApp."""
     if swarm.method.script_fit != "off" and features_of(swarm).squares_every:
         click.echo(
-            "shares  If the script trains with Adam, members also get its coarse squared gradients.\n"
+            "shares  If the script trains with Adam, members also get its second moments in a coarse form.\n"
             "        This includes AdamW, NAdam, RAdam, SparseAdam, and any optimizer with their state exp_avg_sq.\n"
             f"        `murmuration audit` cannot search a script's messages for records.\n{WITHOUT_SQUARES}",
             err=True,
         )
     elif swarm.task.name in PRETRAINED_TASKS and features_of(swarm).squares_every:
         click.echo(
-            f"shares  Members also get the coarse squared gradients of the trained weights.\n{WITHOUT_SQUARES}",
+            f"shares  Members also get coarse second moments of the trained weights' gradients.\n{WITHOUT_SQUARES}",
             err=True,
         )
     if shares_app_metrics(swarm):

@@ -72,4 +72,4 @@ def test_the_notes_suit_a_submitter_that_does_not_train(submit):
     printed = submit("--epsilon", "1", "--", "python", "train.py", is_rejected=False)
     assert "Each record at a training site" in printed
     printed = submit("--", "python", "train.py", is_rejected=False)
-    assert mentions(printed, "squared gradients … To keep them at the sites, add")
+    assert mentions(printed, "second moments … To keep them at the sites, add")

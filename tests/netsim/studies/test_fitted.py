@@ -187,3 +187,9 @@ def test_a_fitted_method_gets_its_gossip_steps_back_on_the_users_graph(read):
     assert "all-reduce" in describe_variant(in_hops)
     swarm = plan_swarm(SwarmRequest(task="digits-mlp", method="dfedsam-mgs"), tries=False).swarm
     assert with_own_settings(swarm, {"topology": {"name": "ring"}}).method.gossip_steps == 4
+
+
+@pytest.mark.parametrize(("count", "graph"), [(8, "graph complete,"), (40, "graph regular (degree = 4")])
+def test_the_summary_names_a_small_regular_graph_complete(read, count, graph):
+    scenario = read(f'name = "gossip"\nrecipe = "d-psgd"\nfitted = true\npeers.count = {count}\n')
+    assert graph in describe_variant(scenario)
