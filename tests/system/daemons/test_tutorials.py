@@ -27,6 +27,29 @@ from tests.third_party.test_package import installed_in
 pytestmark = pytest.mark.processes
 
 STARTS = r"process (\d+) starts at step (\d+)"
+CALLBACKS = """
+import lightning, murmuration, torch, transformers
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+
+    def forward(self, x):
+        return {"loss": (self.layer(x) - 1).square().mean()}
+
+    def training_step(self, batch):
+        return self(**batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.05)
+
+model, module, data = Module(), Module(), [{"x": torch.ones(1)}] * 64
+loader = torch.utils.data.DataLoader(data, batch_size=8)
+args = transformers.TrainingArguments("out", learning_rate=0.2, num_train_epochs=10, report_to=[], use_cpu=True)
+LINE
+assert min(float(one(torch.ones(1))["loss"]) for one in (model, module)) < 1e-3
+"""
 
 
 def save_files(page, folder):
@@ -172,6 +195,15 @@ def test_the_scheduler_of_the_guide_stops_both_sites_with_one_model(devices, mon
     Path("train.py").write_text(f"{before}{loop.replace('...', step)}assert epoch < 49\n{after}")
     typed(devices, [sys.executable if word == "python" else word for word in commands_of(page)[0]])
     torch.testing.assert_close(torch.load("north.pt"), torch.load("south.pt"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_the_callbacks_of_the_guide_train(devices, library):
+    lines = "".join(blocks("docs/guides/script.md", "python")).splitlines()
+    (line,) = (line for line in lines if line.startswith(f"{library}.Trainer"))
+    (devices.folder / "train.py").write_text(CALLBACKS.replace("LINE", line))
+    assert "Version 1 is ready: 2 members" in typed(devices, ["demo", "--peers", "2", "--", sys.executable, "train.py"])
 
 
 @pytest.mark.slow
