@@ -111,7 +111,12 @@ if TYPE_CHECKING:
 @flower_options
 @site_options
 @trust_option
-@click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
+@click.option(
+    "--listen",
+    multiple=True,
+    metavar="ADDR",
+    help="Address to listen on, such as /ip4/127.0.0.1/tcp/0; default: all interfaces.",
+)
 @announce_option
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")

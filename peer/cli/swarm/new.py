@@ -103,7 +103,12 @@ COMPLETE_CLASSES = ({"yes", "no"}, {"y", "n"}, {"true", "false"}, {"t", "f"}, {"
 )
 @click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
 @click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
-@click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
+@click.option(
+    "--listen",
+    multiple=True,
+    metavar="ADDR",
+    help="Address to listen on, such as /ip4/127.0.0.1/tcp/0; default: all interfaces.",
+)
 @announce_option
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
