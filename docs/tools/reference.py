@@ -109,7 +109,7 @@ def components_page() -> str:
         HEAD,
         "# Components",
         "",
-        "A method consists of components. `murmuration methods KIND` describes each of a kind in one line, and",
+        "A method consists of components. `murmuration methods KIND` lists all of a kind, and",
         "`murmuration methods NAME` shows the formula, the parameters and the source of one.",
         "Other packages [add components](../../CONTRIBUTING.md) by the entry points of each kind.",
         "Daemons reject protocol plug-ins, so these run only in the simulator.",

@@ -24,5 +24,5 @@ COMMANDS = {
 def job() -> None:
     """Run experiments at all sites of a swarm from `murmuration swarm new --jobs`.
 
-    Each job is an ordinary swarm in DIR/jobs/NAME, so `status`, `report`, `export` and `predict` take that folder.
+    Each job is an ordinary swarm in DIR/jobs/NAME, so `status`, `report` and `export` take that folder.
     """
