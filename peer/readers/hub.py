@@ -5,6 +5,7 @@ import urllib.error
 import urllib.request
 
 ANSWER_S = 5.0
+MAX_TIMEOUT_S = 86_400  # httpcore2 fails with a timeout of over 24 days
 
 
 def prefer_cache() -> None:
@@ -15,6 +16,7 @@ def prefer_cache() -> None:
     from huggingface_hub import constants
 
     constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE or not is_reachable(constants.ENDPOINT)
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_S)
 
 
 def is_reachable(url: str) -> bool:

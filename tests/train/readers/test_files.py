@@ -84,6 +84,13 @@ def test_a_silent_hub_leaves_the_cache(monkeypatch: pytest.MonkeyPatch, is_onlin
     assert huggingface_hub.is_offline_mode() is not is_online
 
 
+def test_a_timeout_of_decades_is_shortened_to_one_that_epoll_accepts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    hub_module.prefer_cache()
+    assert 1000 * huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT < 2**31
+
+
 @pytest.mark.parametrize("pattern", ["", "*/*.csv", "**/*.csv", "*"])
 def test_all_that_is_skipped_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, pattern: str
