@@ -10,8 +10,9 @@ QUOTED_TYPE = re.compile(r"`(?:[a-z_.]+\.)?([A-Z][a-z]+(?:[A-Z][a-z0-9]*)*)\b[^`
 CAPITALISED = re.compile(r"\b[A-Z][a-z]+(?:[A-Z][a-z0-9]*)*\b")
 ARROW = re.compile("[─│▶◀▲▼]")
 # Names that belong to libraries, papers, tests or users' files.
-FOREIGN = """Aa Cancelled DataParallel EvaluateRes FitRes InlineExecutor Lifeguard MessagePack ModelCheckpoint Pat
-PatientID SameSite ServerApp TrioTCPStream UpnpManager Yes""".split()  # noqa: SIM905
+FOREIGN = """Aa Cancelled Criterion DataParallel EvaluateRes FitRes InlineExecutor Lifeguard MessagePack
+ModelCheckpoint Pat PatientID SameSite ServerApp StatefulDataLoader TrioTCPStream UpnpManager
+Yes""".split()  # noqa: SIM905
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
 

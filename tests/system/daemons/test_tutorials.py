@@ -46,7 +46,7 @@ class Module(lightning.LightningModule):
 
 model, module, data = Module(), Module(), [{"x": torch.ones(1)}] * 64
 loader = torch.utils.data.DataLoader(data, batch_size=8)
-args = transformers.TrainingArguments("out", learning_rate=0.2, num_train_epochs=10, report_to=[], use_cpu=True)
+args = transformers.TrainingArguments("out", optim="sgd", learning_rate=0.2, num_train_epochs=10, use_cpu=True)
 LINE
 assert min(float(one(torch.ones(1))["loss"]) for one in (model, module)) < 1e-3
 """
