@@ -168,7 +168,6 @@ def _shortcuts(words: list[str]) -> list[str]:
     if "--list" in words:
         return []
     return {
-        "demo": ["--rounds", str(ROUNDS)],
         "curves": ["--once"],
         "open": ["--no-open"],
         "service": ["--print"],
